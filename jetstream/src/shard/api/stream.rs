@@ -8,6 +8,7 @@ use super::request::{ApiResponse, ApiResult, HandlerResult, Request};
 use crate::shard::assets::update::StreamUpdate;
 use crate::shard::backup::snapshot;
 use crate::shard::commit::pending_replies::SyncTarget;
+use crate::shard::entry::await_download;
 use crate::shard::entry::slow_read::arm_after_reads;
 use crate::shard::entry::store_jobs::{Cost, cost_of_purge, is_quick_purge, may_become_quick};
 use crate::shard::scheduler::store_queue::StoreState;
@@ -297,7 +298,7 @@ fn get_later(
     get: GetRequest,
     cx: &mut ShardContext<'_>,
 ) -> HandlerResult {
-    entry.await_download(request, cx, |entry, request, cx| {
+    await_download(entry, request, cx, |entry, request, cx| {
         StreamApi { entry, request, cx }.get_message(get)
     })
 }

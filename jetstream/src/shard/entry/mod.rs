@@ -48,6 +48,7 @@ use jetstream_stream::{InboundMessage, Origin, Stream, SubscriptionId};
 use jetstream_util::clock::ClockStep;
 use notifications::Notifications;
 use readers::Readers;
+pub(crate) use remote::await_download;
 use slow_read::WaitingGets;
 use state_writes::StateWrites;
 use std::sync::Arc;

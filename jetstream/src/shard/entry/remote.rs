@@ -19,39 +19,39 @@ pub(crate) struct HeldRequest(PendingRequest, Handler);
 /// A larger request is not held, because thousands may be.
 const MAX_HELD_BYTES: usize = 8 << 10;
 
+/// Serves a request again in a moment, with `again`. The stream's other input does not wait. A
+/// slow download ends the waiting with an error of its own.
+pub(crate) fn await_download(
+    entry: &mut StreamEntry,
+    request: &Request<'_>,
+    cx: &mut ShardContext<'_>,
+    again: impl FnOnce(&mut StreamEntry, &Request<'_>, &mut ShardContext<'_>) -> HandlerResult
+    + Send
+    + 'static,
+) -> HandlerResult {
+    let pending = PendingRequest::new(request);
+    if entry.gets.requests.len() >= MAX_UNFINISHED || pending.bytes() > MAX_HELD_BYTES {
+        return Err(ErrorKind::StreamGeneral.with(StoreError::Remote(RemoteError::Fetching)));
+    }
+    entry.gets.requests.push_back(HeldRequest(pending, Box::new(again)));
+    arm_retry(entry.id, cx);
+    Ok(None)
+}
+
+/// Serves the requests that have waited longest for their downloads.
+pub(super) fn retry_requests(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
+    for _ in 0..entry.gets.requests.len().min(MAX_RETRIED) {
+        let Some(HeldRequest(pending, again)) = entry.gets.requests.pop_front() else { break };
+        pending.resume(Some(entry), cx, again);
+    }
+    if entry.gets.requests.is_empty() {
+        entry.gets.requests.shrink_to_fit();
+    } else {
+        arm_retry(entry.id, cx);
+    }
+}
+
 impl StreamEntry {
-    /// Serves a request again in a moment, with `again`. The stream's other input does not wait. A
-    /// slow download ends the waiting with an error of its own.
-    pub(crate) fn await_download(
-        &mut self,
-        request: &Request<'_>,
-        cx: &mut ShardContext<'_>,
-        again: impl FnOnce(&mut StreamEntry, &Request<'_>, &mut ShardContext<'_>) -> HandlerResult
-        + Send
-        + 'static,
-    ) -> HandlerResult {
-        let pending = PendingRequest::new(request);
-        if self.gets.requests.len() >= MAX_UNFINISHED || pending.bytes() > MAX_HELD_BYTES {
-            return Err(ErrorKind::StreamGeneral.with(StoreError::Remote(RemoteError::Fetching)));
-        }
-        self.gets.requests.push_back(HeldRequest(pending, Box::new(again)));
-        arm_retry(self.id, cx);
-        Ok(None)
-    }
-
-    /// Serves the requests that have waited longest for their downloads.
-    pub(super) fn retry_requests(&mut self, cx: &mut ShardContext<'_>) {
-        for _ in 0..self.gets.requests.len().min(MAX_RETRIED) {
-            let Some(HeldRequest(pending, again)) = self.gets.requests.pop_front() else { break };
-            pending.resume(Some(self), cx, again);
-        }
-        if self.gets.requests.is_empty() {
-            self.gets.requests.shrink_to_fit();
-        } else {
-            arm_retry(self.id, cx);
-        }
-    }
-
     /// Checks that this replica's remote blocks fit the disk, and the limits of the server and the
     /// account.
     ///

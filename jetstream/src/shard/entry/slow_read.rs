@@ -13,7 +13,7 @@
 //! stream.
 
 use super::readers::Reader;
-use super::remote::HeldRequest;
+use super::remote::{HeldRequest, retry_requests};
 use super::store_jobs::Cost;
 use crate::shard::scheduler::run_queue::RunnableTask;
 use crate::shard::scheduler::store_queue::StoreState;
@@ -49,6 +49,24 @@ pub(super) struct WaitingGets {
     held: VecDeque<DirectGet>,
     /// The requests of the API that wait for downloads.
     pub(super) requests: VecDeque<HeldRequest>,
+}
+
+impl WaitingGets {
+    fn hold(&mut self, mut get: DirectGet, stream: StreamId, cx: &mut ShardContext<'_>) {
+        get.detach();
+        self.unfinished += 1;
+        self.held.push_back(get);
+        arm_retry(stream, cx);
+    }
+}
+
+/// Holds a get whose download is under way, or refuses it if too many gets wait.
+fn hold_for_download(entry: &mut StreamEntry, mut get: DirectGet, cx: &mut ShardContext<'_>) {
+    if entry.gets.unfinished < MAX_UNFINISHED {
+        return entry.gets.hold(get, entry.id, cx);
+    }
+    get.refuse();
+    entry.send_direct(get, Reader::Queued, cx);
 }
 
 /// Arms the timer that frees the data that quick reads have cached. This is needed because no write
@@ -201,25 +219,9 @@ impl StreamEntry {
         get.receiver_to_await().is_some_and(|reply| cx.out.is_backed_up(&self.account, reply))
     }
 
-    /// Holds a get whose download is under way, or refuses it if too many gets wait.
-    fn hold_for_download(&mut self, mut get: DirectGet, cx: &mut ShardContext<'_>) {
-        if self.gets.unfinished < MAX_UNFINISHED {
-            return self.hold_get(get, cx);
-        }
-        get.refuse();
-        self.send_direct(get, Reader::Queued, cx);
-    }
-
-    fn hold_get(&mut self, mut get: DirectGet, cx: &mut ShardContext<'_>) {
-        get.detach();
-        self.gets.unfinished += 1;
-        self.gets.held.push_back(get);
-        arm_retry(self.id, cx);
-    }
-
     /// Gives a turn to the gets that have waited longest for their receivers or their downloads.
     pub(crate) fn retry_gets(&mut self, cx: &mut ShardContext<'_>) {
-        self.retry_requests(cx);
+        retry_requests(self, cx);
         for get in self.gets.held.drain(..self.gets.held.len().min(MAX_RETRIED)) {
             cx.ready.push(RunnableTask::DirectGet(self.id, Box::new(get)));
         }
@@ -242,7 +244,7 @@ impl StreamEntry {
         let mut allowance = ALLOWANCE;
         while !get.is_done() && sent <= MAX_SENT_PER_TURN {
             if self.must_wait(&get, cx) {
-                return self.hold_get(get, cx);
+                return self.gets.hold(get, self.id, cx);
             }
 
             // If the read exceeds even a full allowance, it would exceed the allowance in the next
@@ -251,7 +253,7 @@ impl StreamEntry {
                 && (borrower == Reader::Message || self.queue.can_lend_to_reader());
             let StoreState::Free(mut store) = self.store_state() else { break };
             match quickly(store.get(), &mut allowance, |store| get.read(store)) {
-                Some(reading) if reading.is_fetching() => return self.hold_for_download(get, cx),
+                Some(reading) if reading.is_fetching() => return hold_for_download(self, get, cx),
                 Some(reading) => sent += self.send_reading(&mut get, reading, cx),
                 None if is_deferred => return self.spawn_get(get, Cost::Waits, borrower, cx),
                 None => break,
@@ -301,7 +303,7 @@ impl StreamEntry {
             };
             if reading.is_fetching() {
                 entry.readers.end_lease(borrower, &mut entry.queue);
-                return entry.hold_for_download(get, cx);
+                return hold_for_download(entry, get, cx);
             }
             entry.send_reading(&mut get, reading, cx);
             if get.has_listed() {
