@@ -369,6 +369,7 @@ impl ServerShard {
         self.engine.start_commit(now, out);
         if let Some(groups) = self.role.groups_mut() {
             groups.release_memory(&self.engine.settings().memory_budget);
+            groups.gather(now.steady);
         }
     }
 
@@ -404,6 +405,9 @@ impl ServerShard {
                 shard.assets.replicas_mut().work(&mut shard.services.replication(&mut call));
                 shard.end_turn(&mut call);
             }
+        }
+        if let Some(groups) = self.role.groups_mut() {
+            groups.gather(now.steady);
         }
     }
 
@@ -455,9 +459,9 @@ impl ServerShard {
     /// Runs all pending disk jobs, like [`Shard::commit`].
     pub fn commit(&mut self, now: Now, out: &mut dyn Host) {
         self.engine.commit(now, out);
-        while let Some(mut work) =
-            self.role.groups_mut().and_then(|it| job::next_of_groups(it, now))
-        {
+        while let Some(groups) = self.role.groups_mut() {
+            groups.release_held();
+            let Some(mut work) = job::next_of_groups(groups, now) else { break };
             work.run();
             self.finish(work, now, out);
         }

@@ -229,8 +229,17 @@ impl Shard {
     /// Starts making stored data durable. Replies that need not wait for the disk are sent at once.
     /// Stores release memory if the server's budget needs that.
     pub fn start_commit(&mut self, now: Now, out: &mut dyn Host) {
+        self.start_syncs(true, now, out);
+    }
+
+    fn start_syncs(&mut self, may_hold: bool, now: Now, out: &mut dyn Host) {
         self.debug_check();
         self.context(now, out).spawn_due_checkpoint();
+        for id in self.commits.gather(may_hold, now.steady) {
+            if let Some(entry) = self.streams.get_mut(id) {
+                self.commits.release(id, &mut entry.sync);
+            }
+        }
         let (vacated, hurried, dirty) = self.commits.take();
         for (dir, vacated) in vacated {
             self.context(now, out).sync_vacated(dir, vacated);
@@ -251,13 +260,13 @@ impl Shard {
 
     /// Makes stored data durable, and sends the replies that waited for it.
     pub fn commit(&mut self, now: Now, out: &mut dyn Host) {
-        self.start_commit(now, out);
+        self.start_syncs(false, now, out);
         while let jobs = std::iter::from_fn(|| self.next_job()).collect::<Vec<_>>()
             && !jobs.is_empty()
         {
             self.files.parallel_for()(jobs.len(), &|at| jobs[at].run());
             jobs.iter().for_each(|job| self.finish(job, now, out));
-            self.start_commit(now, out);
+            self.start_syncs(false, now, out);
         }
     }
 

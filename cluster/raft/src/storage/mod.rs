@@ -156,6 +156,7 @@ pub struct GroupLog {
     /// The id of the last queued write.
     taken: WriteId,
     settle_at: Option<Instant>,
+    is_in_files: bool,
     sync_interval: Option<Duration>,
     unsynced: UnsyncedAppends,
     failure: Option<StoreError>,
@@ -185,10 +186,12 @@ impl GroupLog {
         kept: Option<&[Record]>,
         now: Now,
     ) -> StoreResult<(GroupLog, RecoveredState, Option<Snapshot>)> {
+        let is_in_files = options.storage == StorageType::File;
         let (mut files, recovered, snapshot) = GroupFiles::open_with(options, kept, now)?;
         let warnings = files.take_warnings();
         let log = GroupLog {
             settle_at: settle_at(&files, None, None, now.steady),
+            is_in_files,
             sync_interval: None,
             unsynced: UnsyncedAppends::default(),
             state: files.state().unwrap_or_default(),
@@ -241,6 +244,17 @@ impl GroupLog {
     /// Whether writes or reads are queued.
     pub fn has_work(&self) -> bool {
         !self.writes.is_empty() || !self.reads.is_empty()
+    }
+
+    /// Whether the log syncs its entries before it reports them.
+    pub fn syncs_entries(&self) -> bool {
+        self.is_in_files && self.sync_interval.is_none()
+    }
+
+    /// Whether the queued work consists of small writes that wait for a sync.
+    pub fn awaits_shared_sync(&self) -> bool {
+        let is_small = !self.writes.is_empty() && fit(&self.writes, MAX_JOB_BYTES);
+        self.syncs_entries() && self.reads.is_empty() && is_small
     }
 
     /// When to call [`GroupLog::begin`] for maintenance, even if nothing is queued.
@@ -344,6 +358,7 @@ impl GroupLog {
             files,
             lazy: may_wait && !is_full,
             is_refill: false,
+            awaits_shared_sync: self.awaits_shared_sync(),
             through: (!self.writes.is_empty()).then_some(self.taken),
             writes: std::mem::take(&mut self.writes).into(),
             reads: std::mem::take(&mut self.reads),
@@ -413,6 +428,20 @@ impl GroupLog {
     }
 }
 
+/// Returns whether the journal can take `writes` in `room` bytes.
+fn fit<'a>(writes: impl IntoIterator<Item = &'a LogWrite>, room: u64) -> bool {
+    let bytes = |write: &LogWrite| match write {
+        LogWrite::Append(record) => {
+            Some(record.entry.entries.iter().map(|entry| entry.data.len() as u64).sum())
+        }
+        LogWrite::HardState(_) | LogWrite::Peers(_) | LogWrite::Condition(_) => Some(0),
+        LogWrite::Truncate(_) | LogWrite::Install(_) | LogWrite::Compact(_) => None,
+    };
+    // Entry data may fill only half of the room. The other half is reserved for the headers of
+    // entries and records.
+    writes.into_iter().map(bytes).sum::<Option<u64>>().is_some_and(|total| total <= room / 2)
+}
+
 /// When the next maintenance job is due.
 fn settle_at(
     files: &GroupFiles,
@@ -446,6 +475,8 @@ pub struct LogJob {
     lazy: bool,
     /// The job's entries have come in a catch-up.
     is_refill: bool,
+    /// See [`GroupLog::awaits_shared_sync`].
+    awaits_shared_sync: bool,
     written: StoreResult<()>,
     /// See [`GroupLog::kept_entries`].
     kept: Option<Arc<[Record]>>,
@@ -456,22 +487,17 @@ impl LogJob {
     /// Returns whether the job should run together with other jobs, because it writes little and so
     /// would not delay them.
     pub fn shares_syncs(&self) -> bool {
-        let bytes = |write: &LogWrite| match write {
-            LogWrite::Append(record) => {
-                Some(record.entry.entries.iter().map(|entry| entry.data.len() as u64).sum())
-            }
-            LogWrite::HardState(_) | LogWrite::Peers(_) | LogWrite::Condition(_) => Some(0),
-            LogWrite::Truncate(_) | LogWrite::Install(_) | LogWrite::Compact(_) => None,
-        };
-        let total: Option<u64> = self.writes.iter().map(bytes).sum();
         let appends = self.writes.iter().any(|write| matches!(write, LogWrite::Append(_)));
         let reopens = appends && self.files.opens_slowly();
         let is_slow = reopens || (self.settles && self.files.rest() != Rest::Unsettled);
         let only_reads = self.writes.is_empty() && !self.reads.is_empty();
         let room = if self.is_refill { self.files.room_for_refill() } else { MAX_JOB_BYTES };
-        // Entry data may fill only half of the size limit. The other half is reserved for the
-        // headers of entries and records.
-        total.is_some_and(|total| total <= room / 2) && !is_slow && !only_reads
+        fit(&self.writes, room) && !is_slow && !only_reads
+    }
+
+    /// Returns when the job began, if it takes about as long as a sync of the journal.
+    pub fn shared_sync_since(&self) -> Option<Instant> {
+        self.awaits_shared_sync.then_some(self.now.steady)
     }
 
     /// Runs the job.

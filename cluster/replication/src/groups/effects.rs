@@ -62,6 +62,9 @@ impl Groups {
         }
 
         let has_work = !writes.is_empty() || !reads.is_empty();
+        if !writes.is_empty() && group.log.syncs_entries() {
+            self.held.gathering.arrived();
+        }
         for write in writes {
             group.unwritten_bytes += group.unapplied.record(&write);
             group.log.write(write);

@@ -165,6 +165,9 @@ pub fn finish(
         Kind::Streams(job) => engine.finish(&job, now, out),
         Kind::Groups(work) => {
             let (groups, time) = groups.expect("the groups have handed out the job");
+            if let GroupWork::Logs(jobs) = &work {
+                groups.held.ended(jobs, now.steady);
+            }
             groups.finish(work, time, out);
         }
     }

@@ -42,7 +42,7 @@ impl Groups {
 
     /// See [`WorkQueue::next`].
     pub(crate) fn next_work(&mut self, now: Now) -> Option<GroupWork> {
-        self.work.next(&mut |id| {
+        let work = self.work.next(&mut |id| {
             let group = self.groups.get_mut(&id)?;
             group.has_work = false;
             if group.is_out {
@@ -73,7 +73,11 @@ impl Groups {
                 group.record_log_deadline(id, &mut self.logs_due);
             }
             job
-        })
+        })?;
+        if let GroupWork::Logs(jobs) = &work {
+            self.held.began(jobs);
+        }
+        Some(work)
     }
 
     /// Returns whether a log waits for [`Groups::resume_refills`].

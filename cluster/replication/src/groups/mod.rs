@@ -14,6 +14,7 @@ mod event;
 mod failed_logs;
 mod group;
 pub mod handle;
+mod held_logs;
 pub mod job;
 mod lifecycle;
 mod log_jobs;
@@ -39,6 +40,7 @@ use cluster_raft::{Input, Raft, RaftError};
 pub use event::GroupEvent;
 use failed_logs::FailedLogs;
 use group::{Group, MAX_BYTES_OVER_BUDGET, UnopenedGroup};
+use held_logs::HeldLogs;
 use jetstream::shard::{GroupId, Host};
 use jetstream_store::memory_budget::MemoryBudget;
 use jetstream_util::time::{Instant, Now, Time};
@@ -73,6 +75,7 @@ pub struct Groups {
     /// See [`Groups::take_active`].
     active: BTreeSet<GroupId>,
     work: WorkQueue,
+    held: HeldLogs,
     budget: Arc<WriteBudget>,
     /// The groups whose logs are waiting for the write budget, in the order in which the budget
     /// will be granted.
@@ -478,7 +481,8 @@ impl Groups {
     /// Returns the earliest time at which a log needs a job even without new writes or reads.
     #[inline]
     pub fn log_deadline(&self) -> Option<Instant> {
-        self.logs_due.first().map(|(at, _)| *at)
+        let due = self.logs_due.first().map(|(at, _)| *at);
+        due.into_iter().chain(self.held.gathering.deadline()).min()
     }
 
     /// Runs the timers that are due.

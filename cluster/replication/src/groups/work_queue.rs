@@ -67,6 +67,13 @@ impl WorkQueue {
         self.logs.push_back(id);
     }
 
+    /// Takes the logs for which `is_wanted` holds out of the queue.
+    pub(crate) fn take_logs(&mut self, is_wanted: impl Fn(&GroupId) -> bool) -> VecDeque<GroupId> {
+        let taken;
+        (taken, self.logs) = self.logs.drain(..).partition(is_wanted);
+        taken
+    }
+
     pub(crate) fn end_log_jobs(&mut self, count: usize) {
         self.open_jobs -= count;
     }

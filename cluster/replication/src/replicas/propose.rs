@@ -30,6 +30,9 @@ use jetstream_stream::Stream;
 
 /// With this many uncommitted entries in a group, small proposals wait for the next commit.
 const ENTRIES_IN_FLIGHT: u64 = 2;
+/// Replaces [`ENTRIES_IN_FLIGHT`] on a slow disk, where a proposal that waits for a commit misses a
+/// sync.
+const ENTRIES_IN_SLOW_FLIGHT: u64 = 32;
 /// Proposals that have reached this size are sent without waiting for further proposals.
 const FULL_ENTRY_BYTES: u64 = 128 << 10;
 
@@ -54,6 +57,8 @@ impl Replicas {
     ) {
         let new = cx.engine.take_proposers();
         let (proposers, may_linger) = self.work.proposers.take(new, cx.time);
+        let max_in_flight =
+            if cx.groups.has_slow_syncs() { ENTRIES_IN_SLOW_FLIGHT } else { ENTRIES_IN_FLIGHT };
         for asset in proposers {
             let Some(id) = self.groups_of.get(&asset).copied() else { continue };
             let consumer = asset.consumer().and_then(|it| cx.engine.consumer_mut(it));
@@ -63,7 +68,7 @@ impl Replicas {
 
             let bytes =
                 asset.stream().and_then(|it| cx.engine.stream(it)?.proposed_bytes()).unwrap_or(0);
-            let is_busy = cx.groups.uncommitted(id) >= ENTRIES_IN_FLIGHT;
+            let is_busy = cx.groups.uncommitted(id) >= max_in_flight;
             if (is_busy && bytes < FULL_ENTRY_BYTES) || cx.groups.is_congested(id) {
                 self.work.proposers.hold_back(asset);
                 continue;

@@ -30,8 +30,13 @@ pub struct Transit<M> {
     pub delay: Duration,
     /// The longest time that a job takes, for each server.
     pub job_time: BTreeMap<usize, Duration>,
-    /// The time that a job takes for each of its syncs. The syncs of different jobs overlap.
+    /// The time that a job takes for each of its syncs. By default, those of different jobs overlap.
     pub sync_time: Duration,
+    /// Whether a server syncs like its journal: the syncs that begin during another sync wait for
+    /// its end, and then share the next one.
+    pub has_serial_syncs: bool,
+    /// When the last sync of each server begins.
+    last_sync: BTreeMap<usize, Timestamp>,
     /// No job of these servers runs or ends before that time.
     pub hung_until: BTreeMap<usize, Timestamp>,
     /// The servers whose drivers say that the disk hangs.
@@ -65,6 +70,8 @@ impl<M> Default for Transit<M> {
             delay: Duration::ZERO,
             job_time: BTreeMap::new(),
             sync_time: Duration::ZERO,
+            has_serial_syncs: false,
+            last_sync: BTreeMap::new(),
             hung_until: BTreeMap::new(),
             stalled_disks: BTreeSet::new(),
             delays_commands: true,
@@ -169,7 +176,13 @@ impl<M> Transit<M> {
         if time.is_zero() {
             return self.defer(server, done, now);
         }
-        self.add(now.saturating_add(time), server, done);
+        let mut start = now;
+        if self.has_serial_syncs {
+            let last = self.last_sync.entry(server).or_default();
+            start = if now < *last { *last } else { now.max(last.saturating_add(self.sync_time)) };
+            *last = start.saturating_add(time - self.sync_time);
+        }
+        self.add(start.saturating_add(time), server, done);
         None
     }
 

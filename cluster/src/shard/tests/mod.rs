@@ -60,6 +60,7 @@ pub(crate) mod scaling;
 mod scenarios;
 pub(crate) mod script;
 pub(crate) mod sharding;
+mod shared_syncs;
 mod simulation;
 mod slow_links;
 mod sources;

@@ -8,6 +8,7 @@
 use super::checkpoint::CheckpointTimer;
 use super::deferred_writes::DeferredWrites;
 use super::flush_order::FlushOrder;
+use super::gathering::Gathering;
 use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
 use super::reservation::Reservation;
 use crate::shard::assets::staging::FileStaging;
@@ -42,6 +43,14 @@ enum SyncJob {
     Background,
     /// A sync for which replies wait.
     Awaited,
+    /// An awaited sync that has not begun, because [`Gathering`] waits for more messages.
+    Held,
+}
+
+impl SyncJob {
+    fn is_awaited(self) -> bool {
+        matches!(self, SyncJob::Awaited | SyncJob::Held)
+    }
 }
 
 /// One stream's part of the [`GroupCommit`].
@@ -50,6 +59,8 @@ pub(crate) struct SyncState {
     /// Something was stored that is not committed yet.
     is_dirty: bool,
     job: SyncJob,
+    /// When the last awaited sync began, if it was small enough to share a sync of the journal.
+    shared_since: Option<Instant>,
     /// When to sync the data that was acknowledged without a sync.
     late_at: Option<Instant>,
     reservation: Reservation,
@@ -73,11 +84,16 @@ pub(crate) type VacatedDirectory = (String, RemovalId);
 
 /// What the next commit has to write.
 ///
-/// Invariant: a dirty stream is in `dirty`, unless replies wait for its job or the stream is busy.
-/// The stream is added when that job ends, or when it is no longer busy.
+/// Invariant: a dirty stream is in `dirty`, unless it is `held`, replies wait for its job, or it is
+/// busy. The stream is added when that ends.
 #[derive(Default)]
 pub(crate) struct GroupCommit {
     dirty: Vec<StreamId>,
+    gathering: Gathering,
+    /// Whether the current commit holds new messages back.
+    holds: bool,
+    /// The streams whose job is [`SyncJob::Held`].
+    held: Vec<StreamId>,
     /// Consumers whose states are to be written at once, because replies wait for these writes.
     hurried: Vec<ConsumerId>,
     /// Directories from which entries were removed.
@@ -104,21 +120,24 @@ impl GroupCommit {
     }
 
     pub(crate) fn mark_dirty(&mut self, id: StreamId, state: &mut SyncState) {
-        if !std::mem::replace(&mut state.is_dirty, true) && state.job != SyncJob::Awaited {
+        if state.shared_since.is_some() {
+            self.gathering.arrived();
+        }
+        if !std::mem::replace(&mut state.is_dirty, true) && !state.job.is_awaited() {
             self.dirty.push(id);
         }
     }
 
     /// Lists a stream as dirty again after a commit has skipped the stream because it was busy.
     pub(crate) fn requeue(&mut self, id: StreamId, state: &SyncState) {
-        if state.is_dirty && state.job != SyncJob::Awaited && !self.dirty.contains(&id) {
+        if state.is_dirty && !state.job.is_awaited() && !self.dirty.contains(&id) {
             self.dirty.push(id);
         }
     }
 
     /// Records the end of a stream's job. `is_behind` means that another sync is needed.
     fn end_sync(&mut self, id: StreamId, state: &mut SyncState, is_behind: bool) {
-        let was_listed = state.is_dirty && state.job != SyncJob::Awaited;
+        let was_listed = state.is_dirty && !state.job.is_awaited();
         state.job = SyncJob::None;
         state.is_dirty |= is_behind;
         if state.is_dirty && !was_listed {
@@ -160,6 +179,18 @@ impl GroupCommit {
         std::iter::from_fn(pop_due).collect()
     }
 
+    /// Decides whether this commit holds new messages back, and returns the streams that are no
+    /// longer held. A consumer's write does not wait, so the messages share its sync.
+    pub(crate) fn gather(&mut self, may_hold: bool, now: Instant) -> Vec<StreamId> {
+        self.holds = self.gathering.holds(now) && may_hold && self.hurried.is_empty();
+        if self.holds { Vec::new() } else { std::mem::take(&mut self.held) }
+    }
+
+    /// Lists a stream that [`GroupCommit::gather`] has returned.
+    pub(crate) fn release(&mut self, id: StreamId, state: &mut SyncState) {
+        self.end_sync(id, state, true);
+    }
+
     /// Takes the directories, consumers and streams that a commit must write.
     pub(crate) fn take(
         &mut self,
@@ -173,7 +204,8 @@ impl GroupCommit {
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.unsynced.first().map(|(at, _)| *at).into_iter().chain(self.checkpoint.deadline()).min()
+        let late = self.unsynced.first().map(|(at, _)| *at);
+        [late, self.checkpoint.deadline(), self.gathering.deadline()].into_iter().flatten().min()
     }
 }
 
@@ -245,9 +277,19 @@ impl StreamEntry {
         if !is_awaited && self.stream.flow_deadline().is_some() {
             return false;
         }
+        if cx.commits.holds && has_messages && self.sync.shared_since.is_some() {
+            self.sync.job = SyncJob::Held;
+            cx.commits.held.push(self.id);
+            return true;
+        }
 
         let Some(disk) = self.stream.start_sync() else { return false };
         self.sync.job = SyncJob::Awaited;
+        let is_shared = disk.shares_syncs() && !self.stream.is_replicated();
+        self.sync.shared_since = is_shared.then_some(cx.now.steady);
+        if is_shared {
+            cx.commits.gathering.began(cx.now.steady);
+        }
         cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, true));
         if has_messages && !self.stream.is_replicated() {
             // No timer needs to be set for the flow's deadline here, because the stream's timer is
@@ -437,6 +479,9 @@ impl StreamEntry {
         self.change_stream(cx, |entry, cx| {
             let is_behind = entry.stream.end_sync();
             entry.is_new = false;
+            if let Some(began) = entry.sync.shared_since.filter(|_| entry.sync.job.is_awaited()) {
+                cx.commits.gathering.ended(began, cx.now.steady);
+            }
             cx.commits.end_sync(entry.id, &mut entry.sync, is_behind);
             entry.release_of_stream(is_behind, cx);
             entry.wake_waiting(cx);

@@ -3,6 +3,7 @@
 mod checkpoint;
 mod deferred_writes;
 mod flush_order;
+pub(crate) mod gathering;
 pub(crate) mod group_commit;
 pub(crate) mod pending_replies;
 mod reservation;
