@@ -27,6 +27,7 @@ mod purge_costs;
 pub(crate) mod queries;
 mod remote;
 pub(crate) mod sharding;
+mod small_batches;
 mod source_consumers;
 pub(crate) mod store_leases;
 mod tar_backups;

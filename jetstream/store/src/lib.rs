@@ -480,6 +480,18 @@ pub trait Store: Send {
     /// Whether the disk has space for a message of `bytes` bytes.
     fn has_room(&mut self, bytes: u64) -> bool;
 
+    /// Makes the next `count` sequences a *unit*, which a crash leaves whole or not at all without
+    /// any sync. Their messages have at most `bytes` bytes, and stay in memory until
+    /// [`Store::end_unit`]. Until then, only store and skip messages, all with this `now`. The stream
+    /// must be unreplicated and allow atomic batches.
+    ///
+    /// # Errors
+    /// The store takes no messages, or has no room for these. No unit has begun then.
+    fn start_unit(&mut self, count: u64, bytes: u64, now: Now) -> StoreResult<()>;
+
+    /// Ends a unit. If some of its sequences are unused, the messages so far stay, also in a crash.
+    fn end_unit(&mut self);
+
     /// Flushes without waiting for the disk. Returns `false` if the next flush or the start of a
     /// sync will block, for example to free space on a full disk. Those calls also report any
     /// error.

@@ -51,6 +51,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
     }
 
     let unmerged = merge_consumer_logs(&dir, options, report).map_err(|error| failed(&error))?;
+    let uncut = cut_unfinished_batches(&dir, options, report).map_err(|error| failed(&error))?;
     let Verification { findings, marked, skipping, reopened, ahead, unpurged } =
         verify_streams(&dir, options, report).map_err(|error| failed(&error))?;
     report.extend(findings.damages().map(ToString::to_string));
@@ -73,6 +74,11 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
              `--migrate` says that the recall has finished",
             marked.join(", ")
         )));
+    }
+
+    if !uncut.is_empty() {
+        let errors = uncut.join("; ");
+        return Err(failed(&format!("a Go server may keep a part of an atomic batch: {errors}")));
     }
 
     if !skipping.is_empty() {
@@ -137,6 +143,28 @@ fn merge_consumer_logs(
                 )),
                 Err(error) => errors.push(format!("{place} > {name}: {error}")),
             }
+        }
+    }
+    Ok(errors)
+}
+
+/// Removes the atomic batches that a crash has interrupted, and that a Go server cannot complete.
+/// Returns the errors of the streams for which that has failed.
+fn cut_unfinished_batches(
+    dir: &Path,
+    options: &Options,
+    report: &mut Vec<String>,
+) -> io::Result<Vec<String>> {
+    let mut errors = Vec::new();
+    // The verification that follows reports the streams without a readable configuration.
+    let inspector = inspect(dir, options, Entries::All, &mut Findings::default())?;
+    for place in inspector.streams().filter(|place| place.set_aside.is_none()) {
+        let Ok(files) = inspector.files(place) else { continue };
+        let Ok((meta, None)) = files.meta() else { continue };
+        match files.cut_unfinished_batch(&RealDisk, &meta, now()) {
+            Ok(false) => {}
+            Ok(true) => report.push(format!("{place} has dropped an unconfirmed atomic batch")),
+            Err(error) => errors.push(format!("{place}: {error}")),
         }
     }
     Ok(errors)

@@ -1,4 +1,4 @@
-//! The staging stores in which the atomic batches of a file stream wait for their commit.
+//! The staging stores in which the large atomic batches of a file stream wait for their commit.
 //!
 //! Invariant: if a batch is only partly stored in its stream, the batch's staging store is kept
 //! until the rest is stored too.
@@ -57,7 +57,19 @@ impl FileStaging {
                 stream.start_failed(error);
             }
         } else {
-            self.files.remove_dir(&self.dir, out);
+            self.remove_all(out);
+        }
+    }
+
+    fn remove_all(&self, out: &mut dyn Host) {
+        let disk = self.files.disk();
+        let had_stores = disk.list(&self.dir).is_ok_and(|entries| !entries.is_empty());
+        self.files.remove_dir(&self.dir, out);
+        // A store that a power loss brings back could pass for that of a later batch with its id.
+        if let Some(stream_dir) = self.dir.parent().filter(|_| had_stores)
+            && let Err(error) = disk.sync_dir(stream_dir)
+        {
+            out.log(Level::Warn, &format!("Could not sync {}: {error}", stream_dir.display()));
         }
     }
 }
@@ -83,14 +95,17 @@ mod tests {
     use crate::shard::tests::*;
     use jetstream_disk::Fault;
 
-    /// Publishes the batch `b`. Each message fills a block of a stream with a low `max_bytes`.
+    /// Publishes the batch `b`. Each message fills a block of a stream with a low `max_bytes`. The
+    /// message that ends the batch is not stored, and is so large that the batch needs files.
     fn publish_batch(bench: &mut Bench, subjects: &[&str]) {
+        let header = |n: usize, rest: &str| {
+            format!("NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {n}\r\n{rest}\r\n")
+        };
         for (n, subject) in (1..).zip(subjects) {
-            let commit = if n == subjects.len() { "Nats-Batch-Commit: 1\r\n" } else { "" };
-            let header =
-                format!("NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {n}\r\n{commit}\r\n");
-            bench.publish_in("$G", subject, "", &header, "x".repeat(20_000));
+            bench.publish_in("$G", subject, "", &header(n, ""), "x".repeat(20_000));
         }
+        let end = header(subjects.len() + 1, "Nats-Batch-Commit: eob\r\n");
+        bench.publish_in("$G", subjects[0], "", &end, "x".repeat(90_000));
     }
 
     /// The disk may keep a later block of the batch and lose an earlier block.
@@ -187,7 +202,7 @@ mod tests {
                 if n == MESSAGES {
                     disk.set_fault(disk.calls() + step, Fault::Crash);
                 }
-                bench.publish_in("$G", "S", "", &header, "x");
+                bench.publish_in("$G", "S", "", &header, "x".repeat(17_000));
                 bench.settle();
             }
             if !disk.is_crashed() {

@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn other_streams_are_served_while_a_batch_is_synced() {
+    fn other_streams_are_served_while_a_large_batch_is_synced() {
         let mut bench = Bench::new();
         bench.create("other", "");
         bench.create("s", r#","subjects":["s"],"allow_atomic":true"#);
@@ -626,7 +626,7 @@ mod tests {
             let header = format!(
                 "NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {number}\r\n{commit}\r\n"
             );
-            bench.publish_in("$G", "s", "committed", &header, "x");
+            bench.publish_in("$G", "s", "committed", &header, "x".repeat(100_000));
         }
         bench.publish_in("$G", "s", "later", "", "x");
         bench.publish_in("$G", "other", "served", "", "x");

@@ -1,7 +1,7 @@
 //! The files of one stream, opened as at startup, but without a shard (docs/store.md).
 //!
-//! Invariant: all writes go to an overlay, except those of [`StreamFiles::merge_consumer_log`] and
-//! [`StreamFiles::finish_rollups`], and no message expires.
+//! Invariant: all writes go to an overlay, except those of [`StreamFiles::merge_consumer_log`],
+//! [`StreamFiles::cut_unfinished_batch`] and [`StreamFiles::finish_rollups`], and no message expires.
 
 use super::files::{DirectoryError, Files, name_of, open_consumer, repaired};
 use crate::shard::assets::staging::FileStaging;
@@ -120,7 +120,25 @@ impl StreamFiles {
     /// # Errors
     /// The files cannot be read or decrypted.
     pub fn open_store(&self, meta: &StreamMeta, now: Now) -> StoreResult<Box<dyn Store>> {
-        self.open_store_on(self.disk.layer(), meta, now)
+        Ok(Box::new(self.open_store_on(self.disk.layer(), meta, now)?))
+    }
+
+    /// Removes from `disk` the beginning of a batch that a crash has interrupted, which a Go server
+    /// would keep. Returns whether there was one.
+    ///
+    /// # Errors
+    /// The files cannot be read, decrypted or changed.
+    pub fn cut_unfinished_batch(
+        &self,
+        disk: &dyn Disk,
+        meta: &StreamMeta,
+        now: Now,
+    ) -> StoreResult<bool> {
+        if !meta.config.allow_atomic {
+            return Ok(false);
+        }
+        let store = self.open_store_on(self.disk.layer(), meta, now)?;
+        store.unit_cut().map_or(Ok(false), |cut| cut.apply(disk).map(|()| true))
     }
 
     fn open_store_on(
@@ -128,7 +146,7 @@ impl StreamFiles {
         disk: SharedDisk,
         meta: &StreamMeta,
         now: Now,
-    ) -> StoreResult<Box<dyn Store>> {
+    ) -> StoreResult<FileStore> {
         let random = self.files.secrets()();
         let mut options = FileStoreOptions::new(disk, &self.dir, meta.created, random);
         options.encryption = self.files.settings().encryption(&self.account);
@@ -140,7 +158,7 @@ impl StreamFiles {
             allow_msg_schedules: false,
             ..meta.config.clone()
         };
-        Ok(Box::new(FileStore::open(options, timeless, now)?))
+        FileStore::open(options, timeless, now)
     }
 
     /// Begins to check the block files.

@@ -205,16 +205,18 @@ fn stream_or_consumer_whose_creation_was_answered_survives_a_crash() {
 #[test]
 #[ignore = "long"]
 fn the_first_batch_of_a_new_stream_is_whole_or_absent_after_a_crash() {
-    let publish = |bench: &mut Bench| {
-        let config = r#"{"name":"B","subjects":["S"],"allow_atomic":true}"#;
-        bench.publish_in("$G", "$JS.API.STREAM.CREATE.B", "created", "", config);
-        bench.settle();
-        super::sync_counts::publish_batch(bench, "a", "answer");
-    };
-    interrupt("a batch", publish, |bench, response, context| {
-        let held = bench.api("STREAM.INFO.B", "")["state"]["messages"].as_u64().unwrap_or(0);
-        assert!(held == 3 || (held == 0 && response.is_none()), "{context}: {held}");
-    });
+    for bytes in [1, 45_000] {
+        let publish = |bench: &mut Bench| {
+            let config = r#"{"name":"B","subjects":["S"],"allow_atomic":true}"#;
+            bench.publish_in("$G", "$JS.API.STREAM.CREATE.B", "created", "", config);
+            bench.settle();
+            super::sync_counts::publish_batch(bench, "a", bytes, "answer");
+        };
+        interrupt("a batch", publish, |bench, response, context| {
+            let held = bench.api("STREAM.INFO.B", "")["state"]["messages"].as_u64().unwrap_or(0);
+            assert!(held == 3 || (held == 0 && response.is_none()), "{context}, {bytes}: {held}");
+        });
+    }
 }
 
 /// The journal takes the first update, and still has it during the second, which is too large.

@@ -99,28 +99,36 @@ fn updating_a_stream_or_a_consumer_takes_one_sync() {
     }
 }
 
-/// One sync makes the staged batch durable, and one the stream. Two more remove the staging store,
-/// and the reply does not wait for those.
 #[test]
-fn the_first_batch_of_a_new_stream_takes_no_more_syncs_than_the_next() {
+fn a_small_batch_takes_one_sync() {
     let (mut bench, disk) = with_queue();
     bench.create("S", r#","allow_atomic":true"#);
-    for id in ["a", "b"] {
-        let publish = |bench: &mut Bench| publish_batch(bench, id, "acks");
-        assert_eq!(syncs_of(&mut bench, &disk, publish), 4, "batch {id}");
+    for id in ["a", "b", "b"] {
+        let publish = |bench: &mut Bench| publish_batch(bench, id, 1, "acks");
+        assert_eq!(syncs_of(&mut bench, &disk, publish), 1, "batch {id}");
     }
-    assert_eq!(after_power_loss(bench, &disk).api("STREAM.INFO.S", "")["state"]["messages"], 6);
+    assert_eq!(after_power_loss(bench, &disk).api("STREAM.INFO.S", "")["state"]["messages"], 9);
 }
 
-/// Publishes an atomic batch of three messages on the subject `S`.
-pub(super) fn publish_batch(bench: &mut Bench, id: &str, reply: &str) {
+#[test]
+fn the_small_batches_of_eight_clients_share_one_sync() {
+    let (mut bench, disk) = with_queue();
+    bench.create("S", r#","allow_atomic":true"#);
+    let publish =
+        |bench: &mut Bench| (0..8).for_each(|n| publish_batch(bench, &format!("{n}"), 1, "acks"));
+    assert_eq!(syncs_of(&mut bench, &disk, publish), 1);
+    assert_eq!(bench.got("acks").len(), 8);
+}
+
+/// Publishes an atomic batch of three messages of `bytes` bytes on the subject `S`.
+pub(super) fn publish_batch(bench: &mut Bench, id: &str, bytes: usize, reply: &str) {
     for number in 1..=3 {
         let (commit, reply) =
             if number == 3 { ("Nats-Batch-Commit: 1\r\n", reply) } else { ("", "") };
         let header = format!(
             "NATS/1.0\r\nNats-Batch-Id: {id}\r\nNats-Batch-Sequence: {number}\r\n{commit}\r\n"
         );
-        bench.publish_in("$G", "S", reply, &header, "x");
+        bench.publish_in("$G", "S", reply, &header, "x".repeat(bytes));
     }
 }
 

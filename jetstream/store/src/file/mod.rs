@@ -104,6 +104,7 @@ use self::directory::store_keys::StoreKeys;
 use self::directory::sync_order::SyncOrder;
 use self::format::encryption::EncryptionConfig;
 use self::format::record::NamedHash;
+use self::format::unit::Unit;
 use self::pending::displacements::Displacements;
 use self::pending::maintenance_plan::Maintenance;
 use self::pending::overdue_limits::OverdueLimits;
@@ -131,6 +132,7 @@ pub use self::directory::length_file::LENGTHS_FILE;
 pub use self::format::files::{MAX_BLOCK_SIZE, disk_error};
 pub use self::format::{archive, compression, encryption, index_db, record};
 pub use self::open::audit;
+pub use self::open::unfinished_unit::UnitCut;
 pub use self::pending::remote_blocks::RemoteAccess;
 pub use self::upkeep::remote::recall::ROOM_AFTER_RECALL;
 pub use self::write::meta::block_size_for;
@@ -276,6 +278,9 @@ pub struct FileStore {
     displacements: Displacements,
     erasures: PendingErasures,
     room: SpaceReserve,
+    /// The unit that is being written.
+    unit: Option<Unit>,
+    unit_cut: Option<Box<UnitCut>>,
     closed: bool,
     syncs: SyncOrder,
     index: IndexState,

@@ -403,6 +403,12 @@ impl Store for MemoryStore {
         true
     }
 
+    fn start_unit(&mut self, _: u64, _: u64, _: Now) -> StoreResult<()> {
+        Ok(())
+    }
+
+    fn end_unit(&mut self) {}
+
     fn try_flush(&mut self) -> bool {
         true
     }

@@ -1,12 +1,17 @@
 //! Atomic batches. The messages of a batch are collected in a temporary *staging store*, and are
 //! then checked and stored together.
 //!
+//! A staging store begins in memory. A small batch stays there, and reaches a file stream as one
+//! [unit](Store::start_unit). Any other batch of an unreplicated file stream *spills* into files,
+//! from which a restart can complete it.
+//!
 //! This module holds the open batches and their staging stores. See [`commit`](super::commit) and
 //! [`recovery`](super::recovery) for how a complete batch reaches the stream.
 
 use super::MAX_ID_LEN;
-use super::commit::Commit;
+use super::commit::{Commit, STEP_BYTES, step_cost};
 use super::context::StagingContext;
+use crate::check::PostStoreActions;
 use crate::context::{BatchPermit, MemoryStaging, StagingArea};
 use crate::message::InboundMessage;
 use bytes::Bytes;
@@ -20,7 +25,7 @@ use jetstream_api::stream::publish_headers::{PublishHeaders, given, number};
 use jetstream_api::types::StreamSequence;
 use jetstream_api::working_memory::Use;
 use jetstream_disk::DiskJob;
-use jetstream_store::error::StoreResult;
+use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::{DiscardNewCheck, NewMessage, Store};
 use jetstream_util::base62::short_hash_of_bytes;
 use jetstream_util::meter::Charge;
@@ -60,9 +65,22 @@ struct AtomicBatch {
     search_from: u64,
     deadline: Instant,
     store: Box<dyn Store>,
+    place: Place,
     /// Charges the size of `store` to the account's working memory.
     charge: Charge,
     _permit: BatchPermit,
+}
+
+/// Where a batch is staged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Place {
+    /// In memory, because the stream is in memory too, or its RAFT log makes the batch atomic.
+    Memory,
+    /// In memory, for as long as the batch can be a unit. `cost` is its share of a commit's step.
+    Unit {
+        cost: usize,
+    },
+    Files,
 }
 
 /// The stream sequences of a batch: those after `before`, up to `last`.
@@ -103,6 +121,9 @@ pub(crate) struct AtomicBatches {
     committed: Vec<StoredBatch>,
     /// Disk jobs that delete staging stores.
     removals: Vec<Arc<DiskJob>>,
+    /// The same jobs with the ids of their batches, until they have run. After a crash, such a
+    /// store could pass for that of a later batch with its id, so that batch must replace it.
+    removing: Vec<(Bytes, Arc<DiskJob>)>,
 }
 
 impl AtomicBatches {
@@ -126,9 +147,10 @@ impl AtomicBatches {
         std::mem::take(&mut self.removals)
     }
 
-    fn delete(&mut self, mut store: Box<dyn Store>) {
+    fn delete(&mut self, id: Bytes, mut store: Box<dyn Store>) {
         // Any remaining files are deleted at the next startup.
         if let Ok(Some(removal)) = store.start_delete() {
+            self.removing.push((id, removal.clone()));
             self.removals.push(removal);
         }
     }
@@ -149,8 +171,8 @@ impl AtomicBatches {
 
     /// Drops a batch and its staged messages.
     pub(super) fn remove(&mut self, id: &[u8]) {
-        if let Some(batch) = self.open.remove(id) {
-            self.delete(batch.store);
+        if let Some((id, batch)) = self.open.remove_entry(id) {
+            self.delete(id, batch.store);
         }
     }
 
@@ -161,7 +183,7 @@ impl AtomicBatches {
         }
         let done: Vec<_> = self.committed.extract_if(.., |it| it.span.last <= sequence).collect();
         for batch in done {
-            self.delete(batch.store);
+            self.delete(batch.id, batch.store);
         }
     }
 
@@ -287,19 +309,12 @@ impl AtomicBatches {
             return Err(ErrorKind::AtomicPublishTooLargeBatch.with(limits.max_messages));
         }
 
-        let staged = NewMessage {
-            subject: &message.subject,
-            header: &header,
-            payload: &message.payload,
-            ..NewMessage::default()
-        };
         // The last message is staged too, so that the staging store alone shows that the batch is
         // complete. The documentation of `recovery` explains the timestamp.
         let next = Timestamp::from_nanos(cx.last_sequence.next().get().cast_signed());
-        let check = DiscardNewCheck::Skip;
-        let stored = batch.store.store_raw_message(staged, StreamSequence::ZERO, next, check, now);
-        while batch.store.poll_effect().is_some() {}
-        if !stored.is_ok_and(|stored| stored.sequence.get() == sequence) {
+        let stored =
+            add(&mut *batch.store, [&message.subject, &header, &message.payload], next, now);
+        if stored != Ok(sequence) {
             self.abandon(id, AbandonReason::Incomplete, cx, now);
             return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
         }
@@ -311,7 +326,32 @@ impl AtomicBatches {
             let reason = "too many bytes in open atomic batches";
             return Err(ErrorKind::AccountResourcesExceeded.because(reason));
         }
+
+        if let Place::Unit { cost } = &mut batch.place {
+            *cost += step_cost(&header, &message.payload);
+            if (*cost > STEP_BYTES || may_purge(&fields)) && self.spill(id, cx, now).is_err() {
+                self.abandon(id, AbandonReason::Incomplete, cx, now);
+                return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
+            }
+        }
         Ok(end)
+    }
+
+    /// Moves an open batch from memory into files. After an error, the batch is still in memory.
+    fn spill(&mut self, id: &[u8], cx: &mut StagingContext<'_>, now: Now) -> StoreResult<()> {
+        let batch = self.open.get_mut(id).ok_or(StoreError::MessageNotFound)?;
+        let mut files = cx.settings.staging.open(&short_hash_of_bytes(id))?;
+        let copied = (1..=batch.last).try_for_each(|sequence| {
+            let found = batch.store.load(sequence.into())?.ok_or(StoreError::MessageNotFound)?;
+            let parts = [found.subject(), found.header(), found.payload()];
+            let is_next = add(&mut *files, parts, found.timestamp(), now)? == sequence;
+            if is_next { Ok(()) } else { Err(StoreError::SequenceMismatch) }
+        });
+        match copied {
+            Ok(()) => (batch.store, batch.place) = (files, Place::Files),
+            Err(_) => self.delete(Bytes::copy_from_slice(id), files),
+        }
+        copied
     }
 
     /// Deletes the staging store of an earlier batch with the id in `header`. This needs a sync,
@@ -337,11 +377,20 @@ impl AtomicBatches {
         let _permit = BatchPermit::take(&cx.settings.batch_count.atomic, limits.atomic_total)
             .ok_or(ErrorKind::AtomicPublishTooManyInflight)?;
 
+        self.removing.retain(|(_, removal)| !removal.is_done());
+        let place = if cx.is_replicated || cx.config.storage == StorageType::Memory {
+            Place::Memory
+        } else if !cx.config.resumes_from_last_message()
+            || self.removing.iter().any(|it| it.0 == id)
+        {
+            Place::Files
+        } else {
+            Place::Unit { cost: 0 }
+        };
         let hash = short_hash_of_bytes(id);
-        // In a replicated stream, the RAFT log makes the batch atomic.
-        let stage = match cx.is_replicated {
-            true => MemoryStaging.open(&hash),
-            false => cx.settings.staging.open(&hash),
+        let stage = match place {
+            Place::Files => cx.settings.staging.open(&hash),
+            _ => MemoryStaging.open(&hash),
         };
         let store = stage.map_err(|_| ErrorKind::AtomicPublishIncompleteBatch)?;
 
@@ -349,7 +398,8 @@ impl AtomicBatches {
         // Copy the id, so that it does not keep the read buffer alive.
         let id = Bytes::copy_from_slice(id);
         let charge = cx.settings.memory.charge(Use::Batches);
-        let batch = AtomicBatch { last: 0, search_from: 1, deadline, store, charge, _permit };
+        let batch =
+            AtomicBatch { last: 0, search_from: 1, deadline, store, place, charge, _permit };
         self.open.insert(id, batch);
         self.deadline = Some(self.deadline.map_or(deadline, |d| d.min(deadline)));
         Ok(())
@@ -403,14 +453,35 @@ impl AtomicBatches {
         batch.store.sync().is_ok().then_some(batch.last)
     }
 
-    /// Closes a batch that has the sequences in `span`. A file stream keeps the staging store until
-    /// those sequences are durable.
-    pub(super) fn close(&mut self, id: &[u8], span: Span, storage: StorageType) {
+    /// Returns whether an open batch is to be stored as a unit.
+    pub(super) fn is_unit(&self, id: &[u8]) -> bool {
+        self.open.get(id).is_some_and(|batch| matches!(batch.place, Place::Unit { .. }))
+    }
+
+    /// Makes the staging store of a unit durable, because a failed write has interrupted the unit.
+    pub(super) fn save_unit(
+        &mut self,
+        id: &[u8],
+        cx: &mut StagingContext<'_>,
+        now: Now,
+    ) -> StoreResult<()> {
+        self.spill(id, cx, now)?;
+        self.staging_store(id).map_or(Ok(()), |store| store.sync().map(drop))
+    }
+
+    /// Closes a batch that has the sequences in `span`, of which the stream has used those up to
+    /// `last`. Staged files are kept until the sequences are durable.
+    pub(super) fn close(&mut self, id: &[u8], span: Span, last: StreamSequence) {
         let Some((id, batch)) = self.open.remove_entry(id) else { return };
-        if storage == StorageType::File {
+        let is_needed = match batch.place {
+            Place::Memory => false,
+            Place::Unit { .. } => last < span.last,
+            Place::Files => true,
+        };
+        if is_needed {
             self.keep_until_durable(StoredBatch { id, span, store: batch.store });
         } else {
-            self.delete(batch.store);
+            self.delete(id, batch.store);
         }
     }
 
@@ -427,4 +498,25 @@ impl AtomicBatches {
     pub(crate) fn check_invariants(&self) {
         assert!(self.open.is_empty() || self.deadline.is_some(), "an atomic batch never times out");
     }
+}
+
+/// Adds a message to a staging store, and returns its batch sequence.
+fn add(
+    stage: &mut dyn Store,
+    [subject, header, payload]: [&[u8]; 3],
+    timestamp: Timestamp,
+    now: Now,
+) -> StoreResult<u64> {
+    let staged = NewMessage { subject, header, payload, ..NewMessage::default() };
+    let check = DiscardNewCheck::Skip;
+    let stored = stage.store_raw_message(staged, StreamSequence::ZERO, timestamp, check, now);
+    while stage.poll_effect().is_some() {}
+    Ok(stored?.sequence.get())
+}
+
+/// Returns whether storing a message may purge others, which a unit cannot undo. A schedule
+/// replaces the messages of its subject.
+fn may_purge(fields: &PublishHeaders<'_>) -> bool {
+    let actions = PostStoreActions::of(fields);
+    actions.rollup.is_some() || actions.ended_schedule.is_some() || given(fields.schedule).is_some()
 }

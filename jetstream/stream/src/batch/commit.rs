@@ -3,6 +3,8 @@
 //! ```text
 //! Syncing --staging store is durable--> Checking --all messages pass--> Storing
 //! ```
+//!
+//! A batch that is a unit has nothing to sync, and is stored in a single step.
 
 use super::atomic::{AbandonReason, End, Span};
 use crate::Stream;
@@ -15,6 +17,7 @@ use jetstream_api::headers;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
 use jetstream_api::types::StreamSequence;
 use jetstream_disk::DiskJob;
+use jetstream_store::Access;
 use jetstream_util::time::Now;
 use jetstream_util::work_counter;
 use std::sync::Arc;
@@ -147,6 +150,9 @@ impl Stream {
                     Err(error) => self.refuse_batch(id, reply, error),
                 };
             }
+            Phase::Storing { proposals, span, .. } if self.atomic.is_unit(id) => {
+                return self.store_unit(id, proposals.as_slice(), *span, reply, now);
+            }
             Phase::Storing { proposals, .. }
                 if proposals.as_slice().first().is_some_and(|next| {
                     self.has_rollup()
@@ -158,9 +164,7 @@ impl Stream {
             Phase::Storing { proposals, published, span } => match proposals.next() {
                 Some(proposal) if !matches!(published, PublishOutcome::Failed(_)) => {
                     *left = left.saturating_sub(step_cost(&proposal.header, &proposal.payload));
-                    let fields = PublishHeaders::parse(&proposal.header);
-                    let member = BatchMember::of(&fields);
-                    *published = self.apply_as(&proposal, StorePosition::Next, member, now);
+                    *published = self.store_member(&proposal, now);
                     // A message in the middle of the batch was refused. Stop here: otherwise the
                     // last message, which has the reply subject, would acknowledge an incomplete
                     // batch.
@@ -180,6 +184,67 @@ impl Stream {
         };
         *phase = next;
         CommitStep::Next
+    }
+
+    fn store_member(&mut self, proposal: &Proposal, now: Now) -> PublishOutcome {
+        let fields = PublishHeaders::parse(&proposal.header);
+        self.apply_as(proposal, StorePosition::Next, BatchMember::of(&fields), now)
+    }
+
+    /// Stores all checked messages of a batch at once.
+    fn store_unit(
+        &mut self,
+        id: &Bytes,
+        proposals: &[Proposal],
+        span: Span,
+        reply: &Bytes,
+        now: Now,
+    ) -> CommitStep {
+        let bytes = proposals.iter().map(|it| it.stored_size(self.config.storage)).sum();
+        let subject = proposals.first().map_or(&[][..], |first| &first.subject).into();
+        let access = Access::Publish { subject, bytes, last_of: None };
+        if self.has_rollup() || self.prefetch.must_wait(Some(access), &mut self.store) {
+            return CommitStep::Wait;
+        }
+
+        let count = proposals.len() as u64;
+        let started = match self.write_error() {
+            Some(error) => Err(error.clone()),
+            None => self.store.with(|store| store.start_unit(count, bytes, now)),
+        };
+        let mut published =
+            started.map_or_else(|error| self.store_failed(error), |()| PublishOutcome::Handled);
+        let mut left = proposals.iter();
+        while !matches!(published, PublishOutcome::Failed(_) | PublishOutcome::Refused(_))
+            && let Some(proposal) = left.next()
+        {
+            work_counter::count(STEPS_OF_A_MESSAGE);
+            published = self.store_member(proposal, now);
+        }
+
+        let stored = self.store.fast_state().last_seq;
+        if matches!(published, PublishOutcome::Failed(_))
+            && span.before < stored
+            && stored < span.last
+        {
+            // The rest follows when the store works again, or after a restart.
+            let (atomic, mut cx) = self.atomic_and_context();
+            if let Err(error) = atomic.save_unit(id, &mut cx, now) {
+                let label = self.context.label(&self.config);
+                self.outbox
+                    .warn(format!("Could not save the rest of a batch of stream {label}: {error}"));
+            }
+        }
+        self.store.with(|store| store.end_unit());
+
+        match published {
+            // Only the last message has the reply subject.
+            PublishOutcome::Refused(error) if left.len() > 0 => self.refuse_batch(id, reply, error),
+            published => {
+                self.end_storing(id, span, &published, reply);
+                CommitStep::Done(published)
+            }
+        }
     }
 
     /// Proposes the checked messages of a batch, and deletes its staging store.
@@ -287,6 +352,6 @@ impl Stream {
             span.last = self.last_sequence;
         }
 
-        self.atomic.close(id, span, self.config.storage);
+        self.atomic.close(id, span, self.last_sequence);
     }
 }

@@ -3,7 +3,6 @@
 use crate::error::{StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::block::Mark;
-use crate::file::block::spare_tails::FLUSH_THRESHOLD;
 use crate::file::format::record::{NewRecord, RecordKind, stored_len};
 use crate::file::write::append::{Placement, fits_skips};
 use crate::{DiscardNewCheck, NewMessage, StoreEffect, StoreReceipt};
@@ -29,18 +28,9 @@ impl FileStore {
             return Err(StoreError::SequenceMismatch);
         }
 
-        if !self.maintenance.displaced.is_empty() && self.records_displacements() {
-            // Recovery or expiry has removed messages without writing tombstones. Storing this
-            // message may free room under the limits, and the next recovery would then keep those
-            // messages.
-            self.append_tombstones_of_displaced(Placement::Anywhere)?;
-        }
         // If the caller supplies the sequence, the timestamp comes from an origin or a backup. Such
         // a timestamp must not force a new block.
-        if sequence == 0 {
-            self.roll_if_earlier(timestamp)?;
-        }
-        self.find_room(len)?;
+        self.prepare_append((sequence == 0).then_some(timestamp), len)?;
 
         let record = NewRecord {
             seq,
@@ -83,11 +73,7 @@ impl FileStore {
         }
         self.tidy()?;
 
-        if self.blocks.back().is_some_and(|block| block.file().pending() >= FLUSH_THRESHOLD) {
-            // The message is stored regardless. A later call reports the write error, at the latest
-            // the sync.
-            let _ = self.flush_last();
-        }
+        self.flush_if_due();
         self.index.mark_stale();
         Ok(StoreReceipt {
             sequence: StreamSequence::new(seq),

@@ -12,6 +12,7 @@ use crate::epochs::EpochRecord;
 use crate::error::{RemoteError, StoreError, StoreResult};
 use crate::file::FileStore;
 use crate::file::format::files::disk_error;
+use crate::file::format::unit::Unit;
 use crate::file::open::recovery::checked_config;
 use crate::filter::SubjectFilter;
 use crate::frozen::FrozenStore;
@@ -105,6 +106,16 @@ impl Store for FileStore {
         // A restart may undo a purge whose job waits for a retry.
         let is_written = self.failed.can_retry() && !self.syncs.is_purging();
         self.erasures.is_empty() && (self.failed.is_none() || is_written)
+    }
+
+    fn start_unit(&mut self, count: u64, bytes: u64, now: Now) -> StoreResult<()> {
+        self.record_time(now);
+        let last = self.totals.last.seq.saturating_add(count);
+        self.open_unit(Unit { last, timestamp: now.wall.nanos() }, bytes)
+    }
+
+    fn end_unit(&mut self) {
+        self.close_unit();
     }
 
     fn try_flush(&mut self) -> bool {

@@ -13,3 +13,4 @@ pub(super) mod length_sums;
 pub mod record;
 pub(super) mod salvage;
 pub(super) mod scan;
+pub(super) mod unit;

@@ -350,7 +350,7 @@ pub struct NewRecord<'a> {
     pub seq: u64,
     /// Nanoseconds since 1970.
     pub timestamp: i64,
-    /// Message, skip or tombstone. A skip may have a header, and a tombstone has no further parts.
+    /// Message, skip or tombstone. A skip may have a header, and a [marker](super::unit) a payload.
     pub kind: RecordKind,
     /// Subject; at most 65,535 bytes.
     pub subject: &'a [u8],

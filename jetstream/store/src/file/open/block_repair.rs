@@ -415,7 +415,7 @@ impl BlockRepair<'_> {
 }
 
 /// Shortens a file durably.
-fn truncate(disk: &dyn Disk, path: &Path, len: usize) -> io::Result<()> {
+pub(super) fn truncate(disk: &dyn Disk, path: &Path, len: usize) -> io::Result<()> {
     let file = disk.open(path, OpenMode::ReadWrite)?;
     file.set_len(len as u64)?;
     file.sync_data()

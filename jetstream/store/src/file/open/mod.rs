@@ -9,3 +9,4 @@ mod rebuild;
 pub(super) mod recovery;
 mod remote;
 mod takeover;
+pub(super) mod unfinished_unit;

@@ -43,6 +43,10 @@ impl FileStore {
     ) -> StoreResult<Vec<u32>> {
         self.drop_index_file()?;
         let numbers = numbers_of(entries, ".blk");
+        let mut damaged_unit = None;
+        if self.config.resumes_from_last_message() && self.config.allow_atomic {
+            damaged_unit = self.cut_unfinished_unit(&numbers, prior)?;
+        }
 
         let totals = SubjectTotals::default();
         let (source, summaries) = (self.source(), &self.maintenance.summaries);
@@ -121,6 +125,11 @@ impl FileStore {
                 last = block.last();
                 restore_last = true;
             }
+        }
+        if let Some(end) = damaged_unit.filter(|end| end.seq > last.seq) {
+            // The tombstone for the restored sequence also keeps a later start from cutting the unit.
+            findings.lost_ranges.push((last.seq + 1, end.seq));
+            (last, restore_last) = (end, true);
         }
         self.loss_check().compare_with_summaries(former, last.seq, &mut findings);
 

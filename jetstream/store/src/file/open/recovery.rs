@@ -152,6 +152,8 @@ impl FileStore {
             displacements: Displacements::new(max_spare_tombstones),
             erasures: Default::default(),
             room: Default::default(),
+            unit: None,
+            unit_cut: None,
             closed: false,
             syncs: Default::default(),
             index: Default::default(),

@@ -35,6 +35,38 @@ pub(in crate::file) enum Placement {
 }
 
 impl FileStore {
+    /// Prepares to append messages of `len` bytes. `timestamp` is theirs, if it comes from this
+    /// server's clock.
+    #[inline]
+    pub(in crate::file) fn prepare_append(
+        &mut self,
+        timestamp: Option<i64>,
+        len: u64,
+    ) -> StoreResult<()> {
+        if self.unit.is_some() {
+            return Ok(());
+        }
+        if !self.maintenance.displaced.is_empty() && self.records_displacements() {
+            // Recovery or expiry has removed messages without writing tombstones. Storing a message
+            // may free room under the limits, and the next recovery would then keep those messages.
+            self.append_tombstones_of_displaced(Placement::Anywhere)?;
+        }
+        if let Some(timestamp) = timestamp {
+            self.roll_if_earlier(timestamp)?;
+        }
+        self.find_room(len)
+    }
+
+    /// Flushes if enough bytes are pending. The messages are stored regardless: a later call reports
+    /// a write error, at the latest the sync.
+    #[inline]
+    pub(in crate::file) fn flush_if_due(&mut self) {
+        let is_due = self.blocks.back().is_some_and(|it| it.file().pending() >= FLUSH_THRESHOLD);
+        if is_due && self.unit.is_none() {
+            let _ = self.flush_last();
+        }
+    }
+
     /// Writes a tombstone for a sequence to the last block.
     pub(in crate::file) fn append_tombstone(
         &mut self,
@@ -86,7 +118,7 @@ impl FileStore {
             return Err(StoreError::MessageTooLarge);
         }
 
-        let stays = placement == Placement::WithLastMessage
+        let stays = (placement == Placement::WithLastMessage || self.unit.is_some())
             && self.blocks.back().is_some_and(|block| !block.file().is_sealed());
         let rolled = if stays { Ok(()) } else { self.roll_if_full(len) };
         match rolled {
@@ -104,7 +136,7 @@ impl FileStore {
             return Err(StoreError::MessageTooLarge);
         }
         self.cache.record_append(block);
-        if block.file().pending() >= 2 * FLUSH_THRESHOLD {
+        if block.file().pending() >= 2 * FLUSH_THRESHOLD && self.unit.is_none() {
             // The record is buffered regardless and must be accounted for. The next call reports
             // the error.
             let _ = self.flush_last();
@@ -128,7 +160,7 @@ impl FileStore {
             !block.is_empty()
                 && block.last().timestamp.saturating_sub(timestamp) > MAX_DISORDER_NANOS
         });
-        if is_earlier { self.roll_early() } else { Ok(()) }
+        if is_earlier && self.unit.is_none() { self.roll_early() } else { Ok(()) }
     }
 
     /// Starts a new last block although the last block is not full. No caller can foresee that, so

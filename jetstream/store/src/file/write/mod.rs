@@ -8,3 +8,4 @@ pub(super) mod meta;
 mod next_key;
 mod summary_removal;
 mod sync;
+mod unit;
