@@ -21,7 +21,9 @@ import (
 type deployment struct {
 	rig.Cluster
 	// The servers of another system.
-	programs    []*exec.Cmd
+	programs []*exec.Cmd
+	// Servers that outlive the run. Their usage counts, but another deployment stops them.
+	borrowed    []*exec.Cmd
 	disconnects []func()
 }
 
@@ -104,7 +106,9 @@ func (d *deployment) end(failure error) error {
 
 // usage is the sum over all servers.
 type usage struct {
-	cpu           time.Duration
+	cpu time.Duration
+	// The part of cpu that the JIT compilers of the borrowed servers took.
+	compiling     time.Duration
 	residentBytes int
 }
 
@@ -114,8 +118,15 @@ func (d *deployment) usage() (sum usage, err error) {
 		pid, _ := n.Pid()
 		pids = append(pids, pid)
 	}
-	for _, program := range d.programs {
+	for _, program := range slices.Concat(d.programs, d.borrowed) {
 		pids = append(pids, program.Process.Pid)
+	}
+	for _, program := range d.borrowed {
+		compiling, err := compilingTime(program.Process.Pid)
+		if err != nil {
+			return sum, err
+		}
+		sum.compiling += compiling
 	}
 	for _, pid := range pids {
 		// This is the clock of clock_getcpuclockid(3). The figures in /proc count only ticks of 10 ms.

@@ -1,7 +1,7 @@
 // Measures this server beside other systems that users consider for the same work, with equal durability on both sides.
 //
-// Each comparison has a file: mqtt.go, streams.go and buckets.go. Both sides of a workload run in the same loop, with
-// the usual Go client of each system.
+// Each comparison has a file: mqtt.go, streams.go, buckets.go and replicas.go. Both sides of a workload run in the same
+// loop, with the usual Go client of each system.
 package main
 
 import (
@@ -23,6 +23,9 @@ var (
 	only     = flag.String("only", "", "run only the workloads whose names match this regular expression")
 	page     = flag.String("write", "", "write the results to this page, usually benches/OTHERS.md")
 	build    = flag.String("build", "", "how the page names this server's build; the default is the output of --version")
+
+	onlyKafka   = flag.Bool("kafka", false, "run only the comparison with Kafka, and let --write replace only that section")
+	kafkaWarmUp = flag.Duration("kafka-warm-up", 5*time.Minute, "begin no further round of Kafka's warm-up after this time")
 )
 
 const (
@@ -30,6 +33,8 @@ const (
 	patience    = 30 * time.Second
 	warmUp      = 300 * time.Millisecond
 	payloadSize = 128
+	// A Java server is warm when its JIT compilers take at most this share of its CPU time.
+	maxCompilingPercent = 10
 )
 
 var background = context.Background()
@@ -42,6 +47,8 @@ type comparison struct {
 	version     []string
 	ours, other func(workload, *deployment) (operations, error)
 	workloads   []workload
+	// prepare runs before each pair of runs, unless it is nil.
+	prepare func() error
 }
 
 // workload describes what the clients do. Each client waits for the end of a batch before it begins the next batch.
@@ -65,6 +72,8 @@ type operations struct {
 // measurement is the result of one run. An operation is a message, a job or a request.
 type measurement struct {
 	perSecond, p99Millis, cpuMicros, residentMiB float64
+	// The share of the CPU time that JIT compilers took.
+	compilingPercent float64
 }
 
 // result has the runs of one workload.
@@ -84,34 +93,59 @@ func main() {
 		log.Fatal("--runs must be positive, --write needs all workloads, and there are no further arguments")
 	}
 
+	var kafka kafkaCluster
+	comparisons := replicaComparisons(&kafka)
+	write := writeKafkaSection
+	if !*onlyKafka {
+		// Kafka is last, because its brokers keep running.
+		comparisons = append([]comparison{mqttComparison, streamComparison, bucketComparison}, comparisons...)
+		write = writePage
+	}
+	sections, err := compare(comparisons, wanted)
+	if err := kafka.end(err); err != nil {
+		log.Fatal(err)
+	}
+	if *page != "" {
+		if err := write(sections); err != nil {
+			log.Fatal(err)
+		}
+	}
+}
+
+// compare runs the wanted workloads, and prints each row as soon as it is measured.
+func compare(comparisons []comparison, wanted *regexp.Regexp) (map[string]section, error) {
 	sections := map[string]section{}
-	for _, c := range []comparison{mqttComparison, streamComparison, bucketComparison} {
+	for _, c := range comparisons {
 		for _, w := range c.workloads {
 			if !wanted.MatchString(w.name) {
 				continue
 			}
 			r, err := c.run(w)
 			if err != nil {
-				log.Fatalf("%s: %v", w.name, err)
+				return nil, fmt.Errorf("%s, %s: %w", c.section, w.name, err)
+			}
+			if _, isBegun := sections[c.section]; !isBegun {
+				fmt.Println(c.section)
 			}
 			fmt.Println(r.row())
-			sections[c.section] = section{c.version, append(sections[c.section].Rows, r.row())}
+			sections[c.section] = section{c.version, append(sections[c.section].results, r)}
 		}
 	}
 	if len(sections) == 0 {
-		log.Fatal("no workload is chosen")
+		return nil, errors.New("no workload is chosen")
 	}
-	if *page != "" {
-		if err := writePage(sections); err != nil {
-			log.Fatal(err)
-		}
-	}
+	return sections, nil
 }
 
 // run lets the two systems take turns, so that a change of the machine's load affects both.
 func (c comparison) run(w workload) (result, error) {
 	r := result{workload: w}
-	for range *runs {
+	for repeats := 0; len(r.ours) < *runs; {
+		if c.prepare != nil {
+			if err := c.prepare(); err != nil {
+				return r, err
+			}
+		}
 		our, err := measure(w, c.ours)
 		if err != nil {
 			return r, fmt.Errorf("this server: %w", err)
@@ -119,6 +153,11 @@ func (c comparison) run(w workload) (result, error) {
 		other, err := measure(w, c.other)
 		if err != nil {
 			return r, fmt.Errorf("%s: %w", c.version[0], err)
+		}
+		// Such a run shows Java's warm-up, and not the other system's speed. The page says if some of it remains.
+		if other.compilingPercent > maxCompilingPercent && repeats < *runs {
+			repeats++
+			continue
 		}
 		r.ours, r.other = append(r.ours, our), append(r.other, other)
 	}
@@ -161,10 +200,11 @@ func measure(w workload, start func(workload, *deployment) (operations, error)) 
 	slices.Sort(latencies)
 	count := float64(len(latencies) * w.batch)
 	return measurement{
-		perSecond:   count / elapsed.Seconds(),
-		p99Millis:   latencies[len(latencies)*99/100].Seconds() * 1e3,
-		cpuMicros:   (after.cpu - before.cpu).Seconds() * 1e6 / count,
-		residentMiB: float64(after.residentBytes) / (1 << 20),
+		perSecond:        count / elapsed.Seconds(),
+		p99Millis:        latencies[len(latencies)*99/100].Seconds() * 1e3,
+		cpuMicros:        (after.cpu - before.cpu).Seconds() * 1e6 / count,
+		residentMiB:      float64(after.residentBytes) / (1 << 20),
+		compilingPercent: 100 * (after.compiling - before.compiling).Seconds() / (after.cpu - before.cpu).Seconds(),
 	}, nil
 }
 

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	_ "embed"
 	"fmt"
 	"os"
@@ -10,6 +9,7 @@ import (
 	"runtime"
 	"slices"
 	"strconv"
+	"strings"
 	"text/template"
 	"time"
 )
@@ -20,7 +20,25 @@ var pageTemplate string
 // section has the results of one comparison.
 type section struct {
 	version []string
-	Rows    []string
+	results []result
+}
+
+// Rows returns the lines of the table.
+func (s section) Rows() (rows []string) {
+	for _, r := range s.results {
+		rows = append(rows, r.row())
+	}
+	return rows
+}
+
+// Compiling returns the share of the other system's CPU time that its JIT compilers took, as the range over the rows.
+func (s section) Compiling() string {
+	var percentages []float64
+	for _, r := range s.results {
+		_, other := r.medians(func(m measurement) float64 { return m.compilingPercent })
+		percentages = append(percentages, other)
+	}
+	return fmt.Sprintf("%.0f–%.0f%%", slices.Min(percentages), slices.Max(percentages))
 }
 
 // Version returns the version of the other system.
@@ -84,18 +102,44 @@ func boldIf(isWorse bool, text string) string {
 	return text
 }
 
-func writePage(sections map[string]section) (err error) {
-	if *build == "" {
-		if *build, err = versionOf(*ours, "--version"); err != nil {
-			return err
-		}
-	}
-	var text bytes.Buffer
-	if err := template.Must(template.New("page").Parse(pageTemplate)).Execute(&text, map[string]any{
-		"Sections": sections, "Build": *build, "Date": time.Now().Format(time.DateOnly),
-		"Cores": runtime.NumCPU(), "Runs": *runs, "Duration": *duration, "PayloadSize": payloadSize,
-	}); err != nil {
+func writePage(sections map[string]section) error {
+	text, err := render("page", sections)
+	if err != nil {
 		return err
 	}
-	return os.WriteFile(*page, text.Bytes(), 0o644)
+	return os.WriteFile(*page, []byte(text), 0o644)
+}
+
+// writeKafkaSection keeps the rest of the page. The section names its own build and date.
+func writeKafkaSection(sections map[string]section) error {
+	const heading = "\n## A replicated stream beside Kafka"
+	text, err := render("kafka", sections)
+	if err != nil {
+		return err
+	}
+	old, err := os.ReadFile(*page)
+	if err != nil {
+		return err
+	}
+	before, rest, _ := strings.Cut(string(old), heading)
+	_, after, isFound := strings.Cut(rest, "\n## ")
+	if !isFound {
+		return fmt.Errorf("%s lacks the heading %q, or a heading after it", *page, strings.TrimSpace(heading))
+	}
+	return os.WriteFile(*page, []byte(before+"\n"+text+"\n## "+after), 0o644)
+}
+
+// render fills in the named part of page.template.
+func render(part string, sections map[string]section) (_ string, err error) {
+	if *build == "" {
+		if *build, err = versionOf(*ours, "--version"); err != nil {
+			return "", err
+		}
+	}
+	var text strings.Builder
+	err = template.Must(template.New("page").Parse(pageTemplate)).ExecuteTemplate(&text, part, map[string]any{
+		"Sections": sections, "Build": *build, "Date": time.Now().Format(time.DateOnly),
+		"Cores": runtime.NumCPU(), "Runs": *runs, "Duration": *duration, "PayloadSize": payloadSize,
+	})
+	return text.String(), err
 }
