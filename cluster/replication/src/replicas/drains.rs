@@ -29,7 +29,9 @@ impl Replicas {
         let has_subjects =
             cx.engine.stream(stream).is_some_and(|it| !it.config().subjects.is_empty());
         let successor = successor.filter(|peer| has_subjects && cx.facts.has_extensions(*peer));
-        let may_wait = cx.time < since + MAX_ANSWER_WAIT;
+        // A successor that stops at the same time may never answer.
+        let may_wait = cx.time < since + MAX_ANSWER_WAIT
+            && successor.is_some_and(|peer| cx.facts.nodes.is_online(peer));
         let probing = Phase::Probing(self.work.stream_drains.next_probe);
 
         let phase = match (phase, successor) {

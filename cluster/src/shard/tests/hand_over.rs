@@ -181,6 +181,22 @@ fn shutdown_waits_briefly_for_a_new_leader_only_if_an_election_is_possible() {
 }
 
 #[test]
+fn shutdown_does_not_wait_for_the_answer_of_a_successor_that_stops_too() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.hand_over("S", 0);
+    (1..3).for_each(|server| cluster.pause(server));
+    cluster.drive_all(0, |shard, now, out| _ = shard.enter_lame_duck(now, out));
+    cluster.run_for(Duration::from_millis(10));
+    for server in 1..3 {
+        let event = format!(r#"{{"name":"s{server}","id":"ID{server}"}}"#);
+        let subject = format!("$SYS.SERVER.ID{server}.SHUTDOWN");
+        cluster.publish_as_system(0, &subject, "", event.as_bytes());
+    }
+    cluster.run_for(Duration::from_millis(100));
+    assert!(!cluster.shards(0).iter().any(|shard| shard.is_handing_over(cluster.now_of(0))));
+}
+
+#[test]
 #[ignore = "long"]
 fn consumer_step_down_with_a_placement_prefers_successors_that_are_not_go_servers() {
     let mut cluster = mixed_with_consumers(8);
