@@ -5,7 +5,7 @@
 
 use super::info::DeadLetterInfo;
 use super::outbox::Outbox;
-use super::slow_read::{Reading, SlowRead, remote_pause};
+use super::slow_read::{Reading, SlowRead};
 use super::{ConsumerEffect, Turn};
 use crate::store::paged_map::PagedMap;
 use bytes::Bytes;
@@ -272,7 +272,7 @@ impl DeadLetters {
             // Remote storage reports its own failures.
             Err(StoreError::Remote(error)) => {
                 attempt.is_refused = true;
-                attempt.retry_at = turn.now.steady.saturating_add(remote_pause(&error));
+                attempt.retry_at = turn.now.steady.saturating_add(error.pause());
             }
             Err(error) => {
                 attempt.is_refused = true;

@@ -23,9 +23,6 @@ pub(super) const MAX_SEARCHED_PER_TURN: u64 = 2 << 20;
 const MAX_COST_OF_SHORT_READ: usize = 2;
 /// How long a consumer waits after it could not read its stream.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a consumer looks for a message that is being downloaded, or cannot be downloaded now.
-const DOWNLOAD_INTERVAL: Duration = Duration::from_millis(5);
-const OUTAGE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How a consumer makes its next lookup.
 #[derive(Debug, Default)]
@@ -76,15 +73,10 @@ impl SlowRead {
     }
 }
 
-/// Returns the pause before a lookup that has needed remote storage is repeated.
-pub(super) fn remote_pause(error: &RemoteError) -> Duration {
-    if *error == RemoteError::Fetching { DOWNLOAD_INTERVAL } else { OUTAGE_INTERVAL }
-}
-
 impl Reading {
     /// The state after a lookup has needed remote storage. That storage reports its own failures.
     pub(super) fn awaiting(error: &RemoteError) -> Reading {
-        Reading::Remote(remote_pause(error))
+        Reading::Remote(error.pause())
     }
 
     /// When [`Consumer::retry_reading`] is due, if reading has stopped.

@@ -236,14 +236,15 @@ impl DeletionDisk {
         DeletionDisk { disk, store_dir }
     }
 
-    /// Collects the records of the streams in `dir`, which may be a whole account. What cannot be
-    /// read must not prevent a removal: its objects stay in the bucket.
-    fn find_records(&self, dir: &Path, depth: usize, found: &mut Vec<FolderRecord>) {
+    /// Collects the records of the streams in `dir`, which may be a whole account.
+    fn find_records(&self, dir: &Path, depth: usize, found: &mut Vec<io::Result<FolderRecord>>) {
+        // The removal reports a directory that cannot be listed.
         let Ok(entries) = self.disk.list(dir) else { return };
         let has = |name: &str| entries.iter().any(|entry| entry.name == name);
         if has(SideFile::Remote.name()) {
-            let record = FolderRecord::read(self.disk.as_ref(), dir).ok().flatten();
-            found.extend(record.filter(|record| !self.may_be_copy(dir, record)));
+            let record = FolderRecord::read(self.disk.as_ref(), dir).transpose();
+            found
+                .extend(record.filter(|it| !it.as_ref().is_ok_and(|it| self.may_be_copy(dir, it))));
         } else if depth > 0 && !has("meta.inf") {
             for entry in entries.iter().filter(|entry| entry.is_dir) {
                 self.find_records(&dir.join(&entry.name), depth - 1, found);
@@ -273,8 +274,16 @@ impl Disk for DeletionDisk {
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
         let mut records = Vec::new();
         self.find_records(path, MAX_DEPTH, &mut records);
-        let record = |record: &FolderRecord| record_deletion(&self.disk, &self.store_dir, record);
+        let record = |found: &io::Result<FolderRecord>| match found {
+            Ok(record) => record_deletion(&self.disk, &self.store_dir, record),
+            Err(error) => Err(io::Error::other(format!(
+                "the files are gone, but a stream's objects stay in remote storage, because its {} \
+                 could not be read: {error}",
+                SideFile::Remote.name()
+            ))),
+        };
         records.retain(|it| record(it).is_err());
+        records.sort_by_key(Result::is_err);
         self.disk.remove_dir_all(path)?;
         // A full disk has room for the records only now.
         records.iter().try_for_each(record)

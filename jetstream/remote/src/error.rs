@@ -1,6 +1,7 @@
 //! Why a remote block cannot be read now.
 
 use std::io;
+use std::time::Duration;
 
 /// A temporary failure to read a remote block. It never means that a message is absent or lost.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -29,6 +30,11 @@ impl RemoteError {
     /// Whether a download is under way, however slowly.
     pub fn is_downloading(&self) -> bool {
         matches!(self, RemoteError::Fetching | RemoteError::Slow)
+    }
+
+    /// How long a reader waits before it repeats the read.
+    pub fn pause(&self) -> Duration {
+        Duration::from_millis(if *self == RemoteError::Fetching { 5 } else { 250 })
     }
 
     pub(crate) fn not_configured() -> RemoteError {

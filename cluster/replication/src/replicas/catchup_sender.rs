@@ -40,7 +40,7 @@ use jetstream::shard::{ClientId, GroupId, Level, Shard, Target};
 use jetstream_api::headers;
 use jetstream_api::message::{Incoming, Outgoing};
 use jetstream_api::types::StreamSequence;
-use jetstream_store::error::{RemoteError, StoreError};
+use jetstream_store::error::StoreError;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::limits::Limits;
 use jetstream_store::message::StoredMessage;
@@ -67,9 +67,6 @@ const MAX_CREDIT: Time = Time::from_millis(5);
 /// The longest pause that the rate limit may cause. A replica restarts its catch-up if it receives
 /// nothing for much longer than this.
 const MAX_PAUSE: Time = Time::from_secs(2);
-/// The pause while the next message is being downloaded, or cannot be downloaded.
-const DOWNLOAD_PAUSE: Time = Time::from_millis(10);
-const OUTAGE_PAUSE: Time = Time::from_millis(250);
 /// A follower that has been silent for this long does not count towards a quorum.
 const ABSENT_AFTER: Time = Time::from_secs(3);
 
@@ -602,8 +599,7 @@ impl CatchupSender {
         let Some(stream) = cx.engine.replica(replica.stream()) else { return false };
         let error = stream.store().with(|store| store.remote_obstacle(self.next));
         let Some(error) = error else { return false };
-        let is_fetching = error == RemoteError::Fetching;
-        self.spent_until = cx.time + if is_fetching { DOWNLOAD_PAUSE } else { OUTAGE_PAUSE };
+        self.spent_until = cx.time + error.pause();
         true
     }
 

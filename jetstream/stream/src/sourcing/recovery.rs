@@ -16,10 +16,6 @@ use jetstream_util::time::Timestamp;
 use std::time::Duration;
 use sublist::transform::transform_untokenize;
 
-/// How soon a search continues that waits for a download, or for remote storage to return.
-const DOWNLOAD_PAUSE: Duration = Duration::from_millis(5);
-const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
-
 /// The subjects under which messages of a source may be stored.
 fn stored_subjects(source: &StreamSource) -> Vec<Vec<u8>> {
     if source.subject_transforms.is_empty() {
@@ -130,8 +126,7 @@ pub(super) fn recover_positions(
             Ok(Lookup::Found(message)) => message,
             Ok(Lookup::Exhausted(_)) => break,
             Err(StoreError::Remote(error)) => {
-                let pause = if error.is_downloading() { DOWNLOAD_PAUSE } else { OUTAGE_PAUSE };
-                return Some(UnfinishedSearch { links: wanted, next, pause: Some(pause) });
+                return Some(UnfinishedSearch { links: wanted, next, pause: Some(error.pause()) });
             }
             Err(error) => {
                 let stream = cx.label();

@@ -190,3 +190,15 @@ fn rewriting_all_blocks_keeps_only_a_few_on_the_disk() {
     (0..3).for_each(|_| stream.settle());
     assert!(stream.info().bytes < stream.rig.state().bytes * 3 / 2, "{:?}", stream.info());
 }
+
+#[test]
+fn a_removal_reports_the_objects_that_a_damaged_record_leaves_behind() {
+    let mut stream = Tiered::new();
+    stream.fill(50);
+    let dir = Rig::dir();
+    assert!(stream.rig.disk.flip_bit(&dir.join("remote.db"), 20, 0));
+    let disk = DeletionDisk::new(Arc::new(stream.rig.disk.clone()), store_dir().to_owned());
+    let error = disk.remove_dir_all(&dir).unwrap_err().to_string();
+    assert!(error.contains("objects stay in remote storage"), "{error}");
+    assert!(!stream.rig.disk.exists(&dir));
+}
