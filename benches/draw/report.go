@@ -134,10 +134,10 @@ func failures(results []result) string {
 	var failed []string
 	for _, r := range results {
 		if r.ourError != nil {
-			failed = append(failed, r.id+" on this server")
+			failed = append(failed, "number "+r.id+" on this server")
 		}
 		if r.othersError != nil {
-			failed = append(failed, r.id+" on the other server")
+			failed = append(failed, "number "+r.id+" on the other server")
 		}
 	}
 	if len(failed) == 0 {
