@@ -38,7 +38,7 @@ def configure(stack):
             cluster {{ name: C, listen: "{routes[number]}", routes: {[f"nats://{it}" for it in routes[:3]]} }}
             accounts {{ $SYS {{ users: [{{ user: admin, password: secret }}] }} }}
         """)
-    running = servers.Servers(clients[0], clients[0], directory, None, clients, monitors, [], [None] * SERVERS)
+    running = servers.Servers(clients[0], clients[0], directory, None, clients, monitors, [], [], [None] * SERVERS)
     stack.callback(running.kill_all)
     stack.callback(running.print_warnings)
     return running

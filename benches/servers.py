@@ -31,10 +31,11 @@ class Servers:
     remote: str
     directory: pathlib.Path
     environment: dict
-    # These have an item for each server. Only the layout "mqtt3" listens on `mqtt_ports`.
+    # These have an item for each server. Only the layouts "all" and "all3" listen on the last two kinds of port, and "mqtt3" on `mqtt_ports`.
     clients: list
     monitors: list
     mqtt_ports: list
+    websocket_ports: list
     processes: list
 
     def launch(self, number, binary):
@@ -157,13 +158,16 @@ def reserve_address(stack):
     return f"127.0.0.1:{reserve_port(stack)}"
 
 
-def configurations(layout, ports, mqtt_ports):
+def configurations(layout, ports, mqtt_ports, websocket_ports):
     """For each server of a layout: what it has besides name and client port, and whether it runs JetStream."""
     first, second = ports[:2]
     routes = [f"nats://{port}" for port in ports]
     gateways = f'gateways: [{{name: A, url: "nats://{first}"}}, {{name: B, url: "nats://{second}"}}]'
     cluster = [f'cluster {{ name: C, listen: "{port}", routes: {routes} }}' for port in ports]
+    others = [f'mqtt {{ listen: "{a}" }}\nwebsocket {{ listen: "{b}", no_tls: true }}' for a, b in zip(mqtt_ports, websocket_ports)]
     return {
+        "all": (others[:1], True),
+        "all3": ([f"{a}\n{b}" for a, b in zip(cluster, others)], True),
         "core": ([""], False),
         "websocket": ([f'websocket {{ listen: "{first}", no_tls: true }}'], False),
         "mqtt": ([f'mqtt {{ listen: "{first}" }}'], True),
@@ -190,11 +194,11 @@ def start(binary, layout, jetstream="", environment=None, prepare_store=contextl
     """
     with contextlib.ExitStack() as stack:
         directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="nats-bench-")))
-        ports, mqtt_ports = ([reserve_address(stack) for _ in range(3)] for _ in range(2))
-        texts, has_jetstream = configurations(layout, ports, mqtt_ports)
+        ports, mqtt_ports, websocket_ports = ([reserve_address(stack) for _ in range(3)] for _ in range(3))
+        texts, has_jetstream = configurations(layout, ports, mqtt_ports, websocket_ports)
         clients, monitors = ([reserve_address(stack) for _ in texts] for _ in range(2))
         address = {"websocket": f"ws://{ports[0]}", "mqtt": ports[0]}.get(layout, clients[0])
-        running = Servers(address, clients[-1], directory, environment, clients, monitors, mqtt_ports, [None] * len(texts))
+        running = Servers(address, clients[-1], directory, environment, clients, monitors, mqtt_ports, websocket_ports, [None] * len(texts))
         stack.callback(remove_assets, directory)
         for number in range(len(texts)):
             stack.enter_context(prepare_store(directory / str(number)))
