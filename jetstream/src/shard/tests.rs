@@ -173,7 +173,7 @@ impl Shard {
 }
 
 /// A disk with an open journal, as a server has it after its start.
-fn journaled(disk: &SimDisk) -> SharedDisk {
+pub(super) fn journaled(disk: &SimDisk) -> SharedDisk {
     let disk = jetstream_disk::JournaledDisk::new(Arc::new(disk.clone()), settings().store_dir);
     let journal = jetstream_disk::Disk::journal(&disk).expect("it has one");
     assert!(!journal.recover(|| Ok(())).expect("the disk works").is_damaged);

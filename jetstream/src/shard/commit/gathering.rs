@@ -12,6 +12,8 @@ use std::time::Duration;
 
 /// A pause that is a fraction of a faster sync would end before any client has returned.
 const SLOW_SYNC: Duration = Duration::from_millis(2);
+/// A longer sync counts as this long, so that a disk that has hung causes no long pause.
+const LONGEST_SYNC: Duration = Duration::from_millis(100);
 /// The pause ends when no write has arrived for the time of a sync divided by this value.
 const QUIET_SHARES: u32 = 10;
 /// The pause takes at most the time of a sync divided by this value.
@@ -91,7 +93,7 @@ impl Gathering {
     pub fn ended(&mut self, began: Instant, now: Instant) {
         self.running_since.take_if(|latest| *latest == began);
         if std::mem::replace(&mut self.ended_at, now) != now {
-            let took = now.saturating_since(began);
+            let took = now.saturating_since(began).min(LONGEST_SYNC);
             self.sync_time = took.min(self.sync_time + took.saturating_sub(self.sync_time) / 8);
         }
     }
@@ -157,6 +159,14 @@ mod tests {
         gathering.began(at(1_100));
         gathering.ended(at(1_100), at(11_100));
         assert_eq!(arrive(&mut gathering, 11_200), None);
+    }
+
+    #[test]
+    fn the_pause_after_a_sync_of_an_hour_is_short() {
+        const HOUR: i64 = 3_600_000_000;
+        let mut gathering = Gathering { had_company: true, ..after_syncs_of(100) };
+        gathering.ended(at(0), at(HOUR));
+        assert!(arrive(&mut gathering, HOUR) < Some(at(HOUR + 2_000)));
     }
 
     #[test]

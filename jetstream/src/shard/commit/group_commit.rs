@@ -59,7 +59,9 @@ pub(crate) struct SyncState {
     /// Something was stored that is not committed yet.
     is_dirty: bool,
     job: SyncJob,
-    /// When the last awaited sync began, if it was small enough to share a sync of the journal.
+    /// Whether the last awaited sync was small enough to share a sync of the journal.
+    shares_syncs: bool,
+    /// When the current job began, if [`Gathering`] knows of it.
     shared_since: Option<Instant>,
     /// When to sync the data that was acknowledged without a sync.
     late_at: Option<Instant>,
@@ -120,7 +122,7 @@ impl GroupCommit {
     }
 
     pub(crate) fn mark_dirty(&mut self, id: StreamId, state: &mut SyncState) {
-        if state.shared_since.is_some() {
+        if state.shares_syncs {
             self.gathering.arrived();
         }
         if !std::mem::replace(&mut state.is_dirty, true) && !state.job.is_awaited() {
@@ -277,7 +279,7 @@ impl StreamEntry {
         if !is_awaited && self.stream.flow_deadline().is_some() {
             return false;
         }
-        if cx.commits.holds && has_messages && self.sync.shared_since.is_some() {
+        if cx.commits.holds && has_messages && self.sync.shares_syncs {
             self.sync.job = SyncJob::Held;
             cx.commits.held.push(self.id);
             return true;
@@ -285,9 +287,9 @@ impl StreamEntry {
 
         let Some(disk) = self.stream.start_sync() else { return false };
         self.sync.job = SyncJob::Awaited;
-        let is_shared = disk.shares_syncs() && !self.stream.is_replicated();
-        self.sync.shared_since = is_shared.then_some(cx.now.steady);
-        if is_shared {
+        self.sync.shares_syncs = disk.shares_syncs() && !self.stream.is_replicated();
+        if self.sync.shares_syncs {
+            self.sync.shared_since = Some(cx.now.steady);
             cx.commits.gathering.began(cx.now.steady);
         }
         cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, true));
@@ -479,7 +481,7 @@ impl StreamEntry {
         self.change_stream(cx, |entry, cx| {
             let is_behind = entry.stream.end_sync();
             entry.is_new = false;
-            if let Some(began) = entry.sync.shared_since.filter(|_| entry.sync.job.is_awaited()) {
+            if let Some(began) = entry.sync.shared_since.take() {
                 cx.commits.gathering.ended(began, cx.now.steady);
             }
             cx.commits.end_sync(entry.id, &mut entry.sync, is_behind);
@@ -570,7 +572,8 @@ fn last_durable(stream: &Stream) -> Option<StreamSequence> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::tests::Bench;
+    use crate::shard::tests::{Bench, journaled};
+    use jetstream_disk::SimDisk;
     use jetstream_util::time::{Now, Timestamp};
 
     #[test]
@@ -598,6 +601,29 @@ mod tests {
             );
             assert_eq!(commits.is_empty(), !is_behind);
         }
+    }
+
+    /// Regression test: such a sync was taken to have begun with the stream's last awaited sync.
+    #[test]
+    fn a_periodic_sync_for_which_a_reply_comes_to_wait_does_not_count_as_slow() {
+        let mut bench = Bench::on(journaled(&SimDisk::new(1)));
+        let config = r#"{"name":"S","metadata":{"sync_interval":"1s"}}"#;
+        bench.api("STREAM.CREATE.S", config);
+        bench.request("S", "x");
+        bench.api("STREAM.CREATE.S", config);
+        bench.after(600);
+
+        bench.request("S", "x");
+        bench.now = bench.now.saturating_add(Duration::from_secs(1));
+        bench.engine.tick(bench.now, &mut bench.world);
+        bench.publish_in("$G", "$JS.API.STREAM.CREATE.S", "created", "", config);
+        let jobs = bench.start_commit();
+        assert!(!jobs.is_empty() && bench.got("created").is_empty());
+        for job in jobs {
+            job.run();
+            bench.engine.finish(&job, bench.now, &mut bench.world);
+        }
+        assert!(!bench.engine.commits.gathering.is_slow());
     }
 
     #[test]
