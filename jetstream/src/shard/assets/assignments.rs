@@ -138,10 +138,17 @@ impl Shard {
     ) {
         let (entry, mut cx) = self.split(id, now, out);
         let awaited = entry.zip(id).and_then(|(entry, id)| {
-            let name = entry.consumers.get(id)?.consumer.name().to_owned();
+            let consumer = &entry.consumers.get(id)?.consumer;
+            let name = consumer.name().to_owned();
+            let own_dir = cx.files.consumer_dir(&entry.account, &entry.name, &name);
+            let has_no_files =
+                consumer.config().mem_storage && cx.files.exists(&own_dir) == Ok(false);
             // Ignore the error. Any files that remain have no assignment, so they are later treated
             // as orphans.
             let _ = entry.remove_consumer(id, &mut cx);
+            if has_no_files {
+                return None;
+            }
             // Also remove the files that a replica may still have from the time when it was
             // unreplicated.
             cx.files.remove_stored_consumer(&entry.account, &entry.name, &name, cx.out);
