@@ -34,6 +34,8 @@ pub const PROTOCOL: u32 = 2;
 pub const REOPENING_PROTOCOL: u32 = 2;
 /// The version that has added remote blocks. An earlier server keeps a marked stream offline.
 pub const REMOTE_PROTOCOL: u32 = 2;
+/// The version that has added provisional consumers.
+pub const PROVISIONAL_PROTOCOL: u32 = 2;
 
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {

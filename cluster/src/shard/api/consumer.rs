@@ -12,6 +12,7 @@ use crate::meta::convergence::asset;
 use crate::meta::op::Op;
 use crate::meta::planner::{Departure, consumer_replicas};
 use crate::shard::meta::context::LeaderContext;
+use crate::shard::meta::provisional::leader::{offer_creation, offer_removal};
 use crate::shard::meta::reconcile::propose_consumer_change;
 use cluster_replication::request::Request;
 use jetstream::shard::{Level, PlannedConsumer};
@@ -85,7 +86,11 @@ impl<'a> ConsumerApi<'a> {
             (Err(error), None) => return Err(error),
         };
 
-        propose_consumer_change(requested_by(assignment, request), cx);
+        let assignment = requested_by(assignment, request);
+        let is_new = cx.planned().consumer(account, stream, &name).is_none();
+        if !(is_new && offer_creation(&assignment, &parent, cx)) {
+            propose_consumer_change(assignment, cx);
+        }
         Ok(())
     }
 
@@ -96,7 +101,10 @@ impl<'a> ConsumerApi<'a> {
     ) -> Result<(), ApiError> {
         let ConsumerApi { request, stream } = *self;
         let assignment = cx.planned_consumer(&request.account, stream, consumer)?;
-        cx.propose(Op::RemoveConsumer(requested_by(assignment, request)));
+        let assignment = requested_by(assignment, request);
+        if !offer_removal(&assignment, cx) {
+            cx.propose(Op::RemoveConsumer(assignment));
+        }
         Ok(())
     }
 

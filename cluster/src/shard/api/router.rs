@@ -56,6 +56,10 @@ enum WaitCondition {
     Account(String),
     /// This server has applied the meta log up to this entry.
     Applied(Index),
+    /// This server has applied or dropped the provisional changes of the consumer that it holds.
+    Confirmation(Asset),
+    /// This server, as the new meta leader, has committed the provisional changes that it holds.
+    Inheritance,
     /// This server, which was elected meta leader, has applied its log.
     MetaLead,
     /// This server is the meta leader, and either has more than this number of usable servers or
@@ -447,6 +451,10 @@ impl Router {
             return self.admin.serve(request, to.reconciler, &mut self.delayed, cx);
         }
 
+        if may_wait && cx.meta.is_inheriting() {
+            return self.waiting.hold(request, WaitCondition::Inheritance, cx.time);
+        }
+
         let call = Call::parse(request.subject);
         // The client's server has not made this check if it is a Go server, or of an earlier version.
         if let Some(call) = &call
@@ -533,7 +541,7 @@ impl Router {
     ///
     /// Until the assignment is committed, the meta leader replies that the asset does not exist.
     /// After the commit, the meta leader leaves the reply to the asset's peers, so each follower
-    /// first waits until it has applied the meta entries that it has received.
+    /// first waits until it has applied the meta entries and the offers that it has received.
     fn serve_unassigned_info(
         &mut self,
         asset: &Asset,
@@ -553,6 +561,9 @@ impl Router {
             }
         }
 
+        if !leads && may_wait && cx.meta.provisional.holds(asset) {
+            return self.waiting.hold(request, WaitCondition::Confirmation(asset.clone()), cx.time);
+        }
         if !leads {
             return forwarding::forward(
                 cx.facts.shard.holder_of(&asset.account, &asset.stream),
@@ -583,6 +594,8 @@ impl Router {
                 WaitCondition::Applied(index) => {
                     cx.groups.raft(cx.meta.id()).is_none_or(|raft| raft.progress().1 >= *index)
                 }
+                WaitCondition::Confirmation(asset) => !cx.meta.provisional.holds(asset),
+                WaitCondition::Inheritance => !cx.meta.is_inheriting(),
                 WaitCondition::MetaLead => {
                     cx.meta.leads() || cx.meta.leader() != Some(cx.facts.own)
                 }
@@ -604,6 +617,7 @@ impl Router {
                     && matches!(
                         awaited,
                         WaitCondition::Account(_)
+                            | WaitCondition::Inheritance
                             | WaitCondition::MetaLead
                             | WaitCondition::Servers(_)
                     );

@@ -25,6 +25,7 @@ use jetstream_api::responses::{EmptyBody, Response};
 use jetstream_api::subjects::Call;
 use jetstream_util::random::Random;
 use jetstream_util::time::{Now, Time};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Lets a function plan and propose assignments. The function cannot change the committed
@@ -215,19 +216,34 @@ impl LeaderContext<'_> {
     }
 
     /// Proposes several changes to the assignments, which are applied in the given order.
-    pub(crate) fn propose_ops(&mut self, mut ops: Vec<Op>) {
+    pub(crate) fn propose_ops(&mut self, ops: Vec<Op>) {
+        self.propose_after(self.meta.offers.needed_before(&ops), ops);
+    }
+
+    /// Puts the provisional changes with these numbers into the log.
+    pub(crate) fn propose_offers(&mut self, offers: BTreeSet<u64>) {
+        self.propose_after(offers, Vec::new());
+    }
+
+    /// Proposes the provisional changes with the numbers `offers`, and then `ops`.
+    fn propose_after(&mut self, offers: BTreeSet<u64>, mut ops: Vec<Op>) {
         let (Some(term), id) = (self.meta.term(), self.meta.id()) else { return };
         ops.iter_mut().for_each(|op| op.date_desired_state(self.now.wall.to_date_time()));
         let last = |groups: &Groups| groups.raft(id).map_or(0, |raft| raft.last().index.0);
         let before = last(self.groups);
-        let encoded = match ops.iter().map(|op| op.encode_checked().map(Bytes::from)).collect() {
+        let offered = self.meta.offers.ops(&offers).into_iter().map(|op| Ok(op.encode()));
+        let encoded = offered.chain(ops.iter().map(Op::encode_checked));
+        let encoded: Vec<Bytes> = match encoded.map(|it| it.map(Bytes::from)).collect() {
             Ok(encoded) => encoded,
             Err(error) => return self.refuse_proposal(&ops, &error),
         };
 
-        if ops.is_empty() || self.groups.propose(id, term, encoded, self.time, self.out).is_err() {
+        if encoded.is_empty()
+            || self.groups.propose(id, term, encoded, self.time, self.out).is_err()
+        {
             return;
         }
+        self.meta.offers.forget(&offers);
         self.meta.record_proposals(
             ops,
             (before + 1..=last(self.groups)).map(Index),

@@ -17,6 +17,7 @@ pub(crate) mod membership;
 pub(crate) mod merge;
 pub(crate) mod move_queue;
 pub(crate) mod orphan_sweeper;
+pub(crate) mod provisional;
 pub(crate) mod reconcile;
 pub(crate) mod replacements;
 pub(crate) mod results;

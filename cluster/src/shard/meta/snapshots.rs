@@ -53,7 +53,7 @@ impl MetaSnapshots {
             self.encoding = Some(applied);
             let account = &cx.facts.settings.system_account;
             let id = cx.meta.id();
-            let all = cx.facts.assignments.clone();
+            let all = cx.meta.provisional.logged(&cx.facts.assignments);
             cx.engine.context(cx.now, cx.out).spawn_encode(account, id, move || all.snapshot());
         }
     }
@@ -61,7 +61,8 @@ impl MetaSnapshots {
     /// Takes a snapshot synchronously, which is slow if there are many assignments.
     pub(crate) fn take(&mut self, cx: &mut LeaderContext<'_>) {
         if let Some(applied) = snapshot_index(cx) {
-            self.install(applied, cx.facts.assignments.snapshot(), cx);
+            let data = cx.meta.provisional.logged(&cx.facts.assignments).snapshot();
+            self.install(applied, data, cx);
         }
     }
 

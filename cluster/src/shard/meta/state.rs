@@ -2,8 +2,11 @@
 //! flight. The committed assignments are in the [`ClusterFacts`].
 //!
 //! Invariant: the planned assignments are the committed assignments with the proposals in flight
-//! applied, and only a leader has proposals in flight.
+//! and the unconfirmed [offers](super::provisional) applied, and only a leader has either.
 
+use super::provisional::member::Provisional;
+use super::provisional::message::OfferId;
+use super::provisional::offers::Offers;
 use crate::meta::op::Op;
 use crate::meta::{Assignments, Change};
 use cluster_raft::types::{Index, PeerId, Term};
@@ -35,6 +38,10 @@ pub(crate) struct Meta {
     in_flight: VecDeque<Index>,
     /// Whether a forwarded proposal was applied to `proposed` out of order.
     is_proposed_stale: bool,
+    /// The provisional changes that this leader has offered.
+    pub offers: Offers,
+    /// The provisional changes that this server has accepted as a member.
+    pub provisional: Provisional,
     /// The term in which this server leads, and since when.
     leads: Option<(Term, Now)>,
     leader: Option<PeerId>,
@@ -91,6 +98,12 @@ impl Meta {
     /// Returns the term in which this server leads the meta group, or `None` if it does not lead.
     pub(crate) fn term(&self) -> Option<Term> {
         self.leads.map(|(term, _)| term)
+    }
+
+    /// Returns whether this server leads, and holds provisional changes of an earlier leader. A
+    /// client may have seen such a change, although the committed assignments lack it.
+    pub(crate) fn is_inheriting(&self) -> bool {
+        self.term().is_some_and(|term| self.provisional.holds_before(term))
     }
 
     /// Returns when this server became the meta leader, or `None` if it does not lead.
@@ -155,6 +168,7 @@ impl Meta {
         self.leads = None;
         self.proposed = None;
         self.in_flight.clear();
+        self.offers = Offers::default();
     }
 
     pub(crate) fn fail(&mut self, error: String) {
@@ -181,15 +195,31 @@ impl Meta {
             && !is_own
         {
             planned.apply(op.clone());
-            self.is_proposed_stale |= !self.in_flight.is_empty();
+            self.is_proposed_stale |= self.plans_ahead();
         }
-        committed.apply(op)
+        self.provisional.apply(op, committed)
     }
 
     pub(crate) fn end_entry(&mut self) {
-        if self.in_flight.is_empty() && std::mem::take(&mut self.is_proposed_stale) {
+        if !self.plans_ahead() && std::mem::take(&mut self.is_proposed_stale) {
             self.proposed = None;
         }
+    }
+
+    /// Returns whether the planned assignments have changes that this server has not applied.
+    fn plans_ahead(&self) -> bool {
+        !self.in_flight.is_empty() || self.offers.has_unconfirmed()
+    }
+
+    /// Applies the provisional changes that are confirmed with the offer `last`.
+    pub(crate) fn apply_offers(
+        &mut self,
+        last: OfferId,
+        committed: &mut Assignments,
+    ) -> Vec<Change> {
+        let changes = self.provisional.confirm(last, committed);
+        self.end_entry();
+        changes
     }
 
     /// Returns whether this server has been a member since its recovery.

@@ -18,7 +18,7 @@ use crate::shard::driver_call::DriverCall;
 use crate::shard::meta::reconcile::Reconciler;
 use crate::shard::meta::snapshots::MetaSnapshots;
 use crate::shard::meta::state::Meta;
-use crate::shard::meta::{leadership, membership};
+use crate::shard::meta::{leadership, membership, provisional};
 use cluster_raft::Config;
 use cluster_raft::storage::LogOptions;
 use cluster_raft::types::{EntryKind, PeerId, Record, Snapshot};
@@ -98,6 +98,7 @@ impl MetaShard {
                 call.out.send_system("$SYS.REQ.SERVER.PING", b"");
                 self.check_recovered(call);
                 self.advise_election(call);
+                provisional::leader::inherit(&mut self.services.leader(call));
                 self.reconciler.heal_streams(None, &mut self.services.leader(call));
             }
             GroupEvent::Follows => self.stop_leading_meta(call),
@@ -149,7 +150,8 @@ impl MetaShard {
     pub(super) fn restore(&mut self, snapshot: &Snapshot, call: &mut DriverCall<'_>) {
         self.meta_snapshots.restored(snapshot.data.len());
         self.services.facts.progress.begun = snapshot.last;
-        match self.services.facts.assignments.restore(&snapshot.data) {
+        let assignments = &mut self.services.facts.assignments;
+        match self.services.meta.provisional.restore(&snapshot.data, assignments) {
             Ok(changes) => {
                 self.services.distribute(call.time, &changes, Origin::Log);
                 self.services.facts.progress.completed = snapshot.last;
@@ -210,7 +212,13 @@ impl MetaShard {
         }
 
         self.services.meta.end_entry();
-        self.services.facts.progress.completed = position;
+        let before = std::mem::replace(&mut self.services.facts.progress.completed, position);
+        if before.term < position.term
+            && self.services.meta.leader() != Some(self.services.facts.own)
+        {
+            // A leader that has restarted knows no provisional consumers until they are reported.
+            provisional::leader::report_unsettled(&mut self.services.leader(call));
+        }
         self.meta_snapshots.record_change(call.time);
     }
 

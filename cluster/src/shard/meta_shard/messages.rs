@@ -12,7 +12,8 @@ use crate::shard::driver_call::DriverCall;
 use crate::shard::meta::foreign_cluster::Verdict;
 use crate::shard::meta::results::Report;
 use crate::shard::meta::{
-    directories, evacuation_room, legacy_leaders, merge, move_queue, replacements, status,
+    directories, evacuation_room, legacy_leaders, merge, move_queue, provisional, replacements,
+    status,
 };
 use crate::shard::monitor::usage;
 use crate::shard::requests::passed_requests;
@@ -34,6 +35,7 @@ impl MetaShard {
             directories::SUBJECT.to_owned(),
             merge::SUBJECT.to_owned(),
             interest_barrier::subject(own),
+            provisional::message::subject(own),
             passed_requests::subjects(own),
             relay.to_owned(),
             lists.to_owned(),
@@ -78,9 +80,9 @@ impl MetaShard {
         let Incoming { subject, reply, payload, .. } = message;
         // The message may be for the log that this server had before it joined another meta group.
         // Every member would stop at a proposal that it cannot decode, even after a restart.
-        if id != self.services.meta.id()
-            || call.refuses_proposal(message, || Op::decode(payload).is_ok())
-        {
+        let mut proposal = None;
+        let is_sound = || Op::decode(payload).map(|op| proposal = Some(op)).is_ok();
+        if id != self.services.meta.id() || call.refuses_proposal(message, is_sound) {
             return;
         }
         match self.foreign_peers.judge(
@@ -89,6 +91,10 @@ impl MetaShard {
             &mut self.services.membership(call),
         ) {
             Verdict::Take => {
+                let needed = self.services.meta.offers.needed_before(proposal.as_slice());
+                if !needed.is_empty() {
+                    self.services.leader(call).propose_offers(needed);
+                }
                 self.services.groups.received(id, subject, reply, payload, call.time, call.out)
             }
             Verdict::Ignore => {}
@@ -110,6 +116,8 @@ impl MetaShard {
             status::received(payload, &mut self.services.membership(call));
         } else if subject.starts_with(interest_barrier::PREFIX) {
             interest_barrier::answer(message, &mut self.services.local(call));
+        } else if subject.starts_with(provisional::message::PREFIX) {
+            self.provisional_message(payload, call);
         } else if let Some(copy) = passed_requests::unpack(subject, message) {
             let (router, mut handlers, mut cx) = self.api(call);
             router.passed(&copy, &mut handlers, &mut cx);

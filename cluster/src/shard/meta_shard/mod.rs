@@ -8,6 +8,7 @@
 mod log;
 mod membership;
 mod messages;
+mod provisional;
 
 use crate::meta::Change;
 use crate::shard::api::router::{Handlers, Router};
@@ -27,6 +28,7 @@ use crate::shard::meta::legacy_leaders::LegacyLeaders;
 use crate::shard::meta::membership::Servers;
 use crate::shard::meta::move_queue;
 use crate::shard::meta::orphan_sweeper::OrphanSweeper;
+use crate::shard::meta::provisional::leader::{propose_due, report_unsettled};
 use crate::shard::meta::reconcile::Reconciler;
 use crate::shard::meta::results::FailedCreations;
 use crate::shard::meta::snapshots::MetaSnapshots;
@@ -152,6 +154,7 @@ impl MetaShard {
         assert!(groups.awake().all(|id| id == meta.id()), "the meta shard runs another group");
         groups.check_invariants();
         meta.check_invariants();
+        meta.provisional.check_invariants(&facts.assignments);
         facts.assignments.check_invariants();
     }
 
@@ -209,6 +212,8 @@ impl MetaShard {
                 self.on_event(event, call);
             }
 
+            self.hold_offers(call);
+
             let id = self.services.meta.id();
             if left == 0 || !self.has_committed() {
                 break;
@@ -218,6 +223,7 @@ impl MetaShard {
             {
                 left = left.saturating_sub(record.entry.entries.len().max(1));
                 self.apply_meta(&record, call);
+                self.hold_offers(call);
                 if call.out.is_turn_over() {
                     left = 0;
                 }
@@ -268,6 +274,7 @@ impl MetaShard {
 
     pub(crate) fn tick(&mut self, call: &mut DriverCall<'_>) {
         // Propose first: a new entry tells followers the commit index, which saves a heartbeat.
+        propose_due(&mut self.services.leader(call));
         self.end_turn(call);
         self.services.groups.tick(
             &self.services.facts.settings.raft,
@@ -305,6 +312,7 @@ impl MetaShard {
         self.legacy_leaders.tick(&self.inbox, &mut self.reconciler, cx);
         self.router.tick_balance(&mut self.reconciler, cx);
         self.router.tick_recalls(cx);
+        report_unsettled(cx);
         move_queue::start_due(&self.inbox, &mut self.reconciler, cx);
 
         self.orphan_sweeper.sweep(&mut self.services.membership(call));
@@ -331,6 +339,7 @@ impl MetaShard {
     pub(crate) fn deadline(&self) -> Time {
         let others = [
             self.services.groups.deadline(),
+            self.services.meta.offers.deadline(),
             self.router.deadline(),
             self.held_requests.deadline(),
         ];

@@ -39,6 +39,7 @@ pub(crate) mod operator;
 mod origin_histories;
 mod outages;
 mod placement;
+mod provisional;
 mod pulls;
 pub(crate) mod quiescence;
 mod races;
