@@ -360,6 +360,34 @@ fn a_consumer_that_is_reported_too_late_yields_its_name_and_its_room() {
 }
 
 #[test]
+fn a_delayed_report_does_not_bring_back_a_deleted_consumer() {
+    let mut cluster = cluster();
+    add_provisional(&mut cluster);
+    let messages = cluster.subscribe_as_system(LEADER, &format!("{PREFIX}*"));
+    restart_leader(&mut cluster);
+    cluster.seconds(1);
+    assert_eq!(code(&mut cluster, HOST, bare("CONSUMER.DELETE.S.w")), 0);
+
+    let report = cluster.take(messages).pop().expect("a report");
+    cluster.publish_as_system(HOST, &text(&report.subject), "", &report.payload);
+    cluster.seconds(1);
+    assert_settled(&cluster, "w", false);
+}
+
+#[test]
+fn the_log_gets_an_unconfirmed_removal_before_the_consumer_that_takes_its_room() {
+    let mut cluster = prepare(TestCluster::new(3), json!({ "max_consumers": 1 }));
+    add_provisional(&mut cluster);
+    cluster.mute(&[PREFIX]);
+    send(&mut cluster, HOST, bare("CONSUMER.DELETE.S.w"));
+    assert_eq!(code(&mut cluster, HOST, creation("x", json!({ "mem_storage": false }))), 0);
+    cluster.kill(LEADER, true);
+    cluster.seconds(12);
+    assert_settled(&cluster, "w", false);
+    assert_settled(&cluster, "x", true);
+}
+
+#[test]
 fn no_reply_precedes_the_log_if_a_member_lacks_the_offer() {
     let mut cluster = cluster();
     cluster.drop_messages(PREFIX, Some(OTHER));

@@ -209,3 +209,69 @@ impl Provisional {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::assignment::ConsumerAssignment;
+    use crate::meta::group::Group;
+    use crate::shard::tests::fixtures::stream;
+    use jetstream_api::config::ConsumerConfig;
+    use jetstream_util::time::DateTime;
+
+    const FIRST: OfferId = OfferId { term: 2, number: 1 };
+
+    fn watcher() -> ConsumerAssignment {
+        let (client, config) = (stream("S").client, ConsumerConfig::default());
+        ConsumerAssignment::new(client, DateTime::ZERO, "S", "w", config, Group::default())
+    }
+
+    /// Returns a member that has received the offer of the watcher after entry 5 of term 2.
+    fn offered() -> (Provisional, Assignments) {
+        let (mut member, mut assignments) = (Provisional::default(), Assignments::default());
+        assignments.apply(Op::AssignStream(stream("S")));
+        let change = ProvisionalChange { consumer: Arc::new(watcher()), is_removal: false };
+        member.receive(Offer { leader: [0; 8], id: FIRST, after: 5, follows: false, change });
+        (member, assignments)
+    }
+
+    fn confirmed() -> (Provisional, Assignments) {
+        let (mut member, mut assignments) = offered();
+        member.hold((Term(2), Position::new(2, 5)), &assignments, Time::ZERO);
+        assert_eq!(member.confirm(FIRST, &mut assignments).len(), 1);
+        (member, assignments)
+    }
+
+    #[test]
+    fn an_offer_is_held_only_in_its_term_and_directly_after_its_entry() {
+        for (places, expected) in [
+            (&[(2, 5)][..], Some(FIRST)),
+            (&[(2, 4)], None),
+            (&[(2, 4), (2, 5)], Some(FIRST)),
+            (&[(2, 6)], None),
+            (&[(3, 5)], None),
+        ] {
+            let (mut member, assignments) = offered();
+            let mut hold = |&(term, index): &(u64, u64)| {
+                member.hold((Term(term), Position::new(2, index)), &assignments, Time::ZERO)
+            };
+            assert_eq!(places.iter().find_map(&mut hold), expected, "{places:?}");
+        }
+    }
+
+    #[test]
+    fn the_entry_of_an_applied_creation_changes_nothing() {
+        let (mut member, mut assignments) = confirmed();
+        assert_eq!(member.apply(Op::AssignConsumer(watcher()), &mut assignments), []);
+        assert_eq!(member.logged(&assignments), assignments);
+    }
+
+    #[test]
+    fn a_snapshot_from_before_the_entry_of_a_consumer_does_not_remove_it() {
+        let (mut member, mut assignments) = confirmed();
+        let snapshot = member.logged(&assignments).snapshot();
+        let changes = member.restore(&snapshot, &mut assignments).expect("a snapshot");
+        assert!(matches!(changes[..], [Change::Stream(..)]), "{changes:?}");
+        assert!(assignments.consumer("A", "S", "w").is_some());
+    }
+}
