@@ -70,6 +70,18 @@ impl Raft {
         self.election_due = self.election_due.min(now + self.parameters.transfer_timeout);
     }
 
+    /// Lets a leader that was elected with an empty log propose before its first entry is committed,
+    /// so that its first proposals can share the sync of that entry. The election has shown that no
+    /// entry was ever committed, so there is nothing to apply first.
+    pub fn lead_new_log(&mut self, effects: &mut Effects) {
+        if let Role::Leader(leader) = &mut self.role
+            && leader.first == Index(1)
+            && !std::mem::replace(&mut leader.announced, true)
+        {
+            effects.events.push(Event::Leading(self.hard_state.term));
+        }
+    }
+
     /// Postpones this member's campaign by one election timeout. The layer above calls this so that
     /// its preferred member can win the first election.
     pub fn postpone_campaign(&mut self, now: Time) {

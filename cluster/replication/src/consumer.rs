@@ -68,6 +68,8 @@ pub struct ConsumerReplica {
     label: String,
     /// The name of the replica's RAFT group.
     group: String,
+    /// The peer that is to win the first election, if the consumer is new.
+    first_leader: Option<PeerId>,
     leads: Option<Term>,
 
     /// The error that stopped this replica from applying entries.
@@ -119,6 +121,7 @@ impl ConsumerReplica {
             account: account.to_owned(),
             label: format!("'{account} > {stream} > {name}'"),
             group: assignment.group.name.clone(),
+            first_leader: assignment.group.first_leader().filter(|_| !is_starting),
             elected_at: now,
             used_at: (!is_starting).then_some(now),
 
@@ -201,6 +204,15 @@ impl ConsumerReplica {
                 if let Some(snapshot) = snapshot {
                     self.restore(&snapshot.data, cx);
                 }
+                if self.starts_here(cx) {
+                    // Let the stream's ReadIndex round run during the election.
+                    self.has_read_stream(false, cx);
+                }
+            }
+            GroupEvent::Leader(Some(leader)) if leader == cx.facts.own && self.starts_here(cx) => {
+                // The start position then shares a sync with the leader's first entry. The reply
+                // to the client still waits for the commit of both.
+                cx.group.with_raft(time, cx.engine.out, |raft, _, out| raft.lead_new_log(out));
             }
             GroupEvent::Restore(snapshot) => {
                 if self.restore(&snapshot.data, cx) {
@@ -248,27 +260,7 @@ impl ConsumerReplica {
             return;
         }
 
-        let needs_read = |entry: &&ConsumerEntry| {
-            let is_new = !entry.has_start();
-            // Wait for a ReadIndex round if a work queue's replica has applied nothing since this
-            // consumer was created. The replica may still hold messages whose acknowledgements an
-            // earlier consumer has confirmed, and those must not be delivered again.
-            let may_repeat_jobs = stream.confirms_removals()
-                && (is_new || stream.may_precede(stream.state().last_time, entry.created()));
-            let is_linearizable = stream.guarantees().reads.is_linearizable();
-            (is_new && is_linearizable) || (may_repeat_jobs && !has_waited)
-        };
-        let reader = cx.entry.consumers().get(id).filter(needs_read);
-        if let Some(reader) = reader
-            && let Some(mut group) = cx.group.parent()
-            && !cx.work.reads.may_start(
-                &mut group,
-                (reader.name(), reader.created()),
-                Some(self.id),
-                cx.time,
-                cx.engine.out,
-            )
-        {
+        if !self.has_read_stream(has_waited, cx) {
             return;
         }
 
@@ -283,6 +275,34 @@ impl ConsumerReplica {
             cx.work.pulls.record(self.id, cx.time);
         }
         cx.entry.end_requests(id, requests, "", &mut cx.engine);
+    }
+
+    /// Returns whether the consumer is new, and this server is meant to choose its start position.
+    fn starts_here(&self, cx: &ReplicaTurn<'_>) -> bool {
+        self.first_leader == Some(cx.facts.own)
+            && cx.entry.consumers().get(self.consumer).is_some_and(|entry| !entry.has_start())
+    }
+
+    /// Returns whether the stream's replica is as recent as the consumer's first delivery requires.
+    /// Begins a ReadIndex round of the stream if that is needed to tell.
+    fn has_read_stream(&self, has_waited: bool, cx: &mut ReplicaTurn<'_>) -> bool {
+        let stream = cx.entry.stream();
+        let needs_read = |entry: &&ConsumerEntry| {
+            let is_new = !entry.has_start();
+            // Wait for a ReadIndex round if a work queue's replica has applied nothing since this
+            // consumer was created. The replica may still hold messages whose acknowledgements an
+            // earlier consumer has confirmed, and those must not be delivered again.
+            let may_repeat_jobs = stream.confirms_removals()
+                && (is_new || stream.may_precede(stream.state().last_time, entry.created()));
+            let is_linearizable = stream.guarantees().reads.is_linearizable();
+            (is_new && is_linearizable) || (may_repeat_jobs && !has_waited)
+        };
+        let Some(reader) = cx.entry.consumers().get(self.consumer).filter(needs_read) else {
+            return true;
+        };
+        let Some(mut group) = cx.group.parent() else { return true };
+        let consumer = (reader.name(), reader.created());
+        cx.work.reads.may_start(&mut group, consumer, Some(self.id), cx.time, cx.engine.out)
     }
 
     /// Tells the consumer whether a replica ignores reopened messages.

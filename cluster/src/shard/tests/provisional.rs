@@ -155,10 +155,12 @@ fn short_lived_watchers_cause_no_sync() {
         let mut cluster = prepare(TestCluster::new(3), stream);
         let before = (syncs(&cluster), meta_entries(&cluster));
         for server in [0, 1, 2, 0, 1, 2] {
+            let start = cluster.now;
             assert_eq!(ask(&mut cluster, server, watcher("w"))["num_pending"], 3);
             assert_eq!(next_message(&mut cluster), "0");
             cluster.run_for(ms(50));
             assert_eq!(ask(&mut cluster, server, bare("CONSUMER.DELETE.S.w"))["success"], true);
+            assert!(cluster.now.saturating_since(start) < ms(55), "a request waits for a timer");
         }
         cluster.seconds(5);
         assert_eq!((syncs(&cluster), meta_entries(&cluster)), before, "R{replicas}");

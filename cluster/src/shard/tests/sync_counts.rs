@@ -78,3 +78,29 @@ fn a_consumer_update_waits_for_at_most_two_syncs() {
         assert_eq!(syncs_until_reply(&mut cluster, "CONSUMER.CREATE.S.c", &body), expected);
     }
 }
+
+/// A replicated consumer's vote takes one sync, and its start position shares the next with the
+/// leader's first entry.
+#[test]
+fn a_consumer_creation_waits_for_at_most_three_syncs() {
+    for (stream, expected) in [
+        (json!({ "num_replicas": 1 }), 2),
+        (json!({}), 3),
+        (json!({ "retention": "workqueue" }), 3),
+        (json!({ "metadata": { "read_consistency": "linearizable" } }), 3),
+    ] {
+        let mut cluster = TestCluster::with_stream(stream.clone());
+        cluster.fill(0..3);
+        // The messages of one pass arrive together, as they do on a route.
+        cluster.transit().delay = Duration::from_micros(100);
+        let config = json!({ "durable_name": "c", "ack_policy": "explicit" });
+        let body = json!({ "stream_name": "S", "config": config }).to_string();
+        assert_eq!(
+            syncs_until_reply(&mut cluster, "CONSUMER.CREATE.S.c", &body),
+            expected,
+            "{stream}"
+        );
+        cluster.restart_all(true);
+        assert_eq!(cluster.consume("c", 3), ["0", "1", "2"]);
+    }
+}
