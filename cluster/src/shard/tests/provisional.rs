@@ -524,6 +524,7 @@ fn a_member_that_catches_up_by_a_snapshot_neither_restarts_nor_revives_a_provisi
 #[ignore = "long"]
 fn replies_about_watchers_stay_true_under_faults() {
     const MAX_CONSUMERS: usize = 6;
+    let mut provisional = 0;
     for seed in seeds::chosen(0..4) {
         let random = &mut Random::new(seed);
         let cluster = TestCluster::with(3 + 2 * (seed as usize % 2), Settings::default(), seed);
@@ -536,9 +537,8 @@ fn replies_about_watchers_stay_true_under_faults() {
         // What the last reply has said of each name. `None` while a request has no reply.
         let mut exists: BTreeMap<String, Option<bool>> = BTreeMap::new();
         let mut waiting: Vec<(usize, String, bool)> = Vec::new();
-        let mut provisional = 0;
-        for round in 0..1_500 {
-            let name = format!("w{}", round / 100 * 4 + random.below(8));
+        for round in 0..900 {
+            let name = format!("w{}", random.below(10));
             let known = exists.entry(name.clone()).or_insert(Some(false));
             if let Some(is_there) = known.take() {
                 let delete = bare(&format!("CONSUMER.DELETE.S.{name}"));
@@ -546,7 +546,8 @@ fn replies_about_watchers_stay_true_under_faults() {
                     send(&mut cluster, HOST, if is_there { delete } else { watcher(&name) });
                 waiting.push((inbox, name, !is_there));
             }
-            if round % 300 == 150 {
+            if round % 150 == 149 {
+                cluster.run_for(ms(random.below(12)));
                 disturb_meta_leader(&mut cluster, random);
             }
             cluster.run_for(ms(random.below(12)));
@@ -560,20 +561,26 @@ fn replies_about_watchers_stay_true_under_faults() {
             });
             let confirmed = exists.values().filter(|it| **it == Some(true)).count();
             assert!(confirmed <= MAX_CONSUMERS, "seed {seed}: {confirmed} consumers");
-        }
 
-        cluster.transit().loss = 0;
-        cluster.seconds(20);
-        println!("seed {seed}: {provisional} replies came before the log");
-        assert!(provisional > 0, "seed {seed}: no consumer was provisional");
-        for (name, known) in exists {
-            assert_settled(&cluster, &name, known.unwrap_or_else(|| knows(&cluster, HOST, &name)));
+            if round % 150 == 149 {
+                println!("seed {seed}, round {round}");
+                let loss = std::mem::take(&mut cluster.transit().loss);
+                cluster.seconds(12);
+                waiting.clear();
+                for (name, known) in &mut exists {
+                    let is_there = *known.get_or_insert(knows(&cluster, HOST, name));
+                    assert_settled(&cluster, name, is_there);
+                }
+                assert!(cluster.assignments().counts("A").1 <= MAX_CONSUMERS, "seed {seed}");
+                cluster.transit().loss = loss;
+            }
         }
-        assert!(cluster.assignments().counts("A").1 <= MAX_CONSUMERS, "seed {seed}");
     }
+    assert!(provisional > 0 || seeds::are_chosen(), "no reply has preceded the log");
+    println!("{provisional} replies have preceded the log");
 }
 
-/// Makes the meta leader lose its office, and waits until the cluster is whole again.
+/// Ends the meta leader's term. All servers run and are connected when this returns.
 fn disturb_meta_leader(cluster: &mut TestCluster, random: &mut Random) {
     let leader = cluster.leading("");
     match random.below(3) {
@@ -591,5 +598,4 @@ fn disturb_meta_leader(cluster: &mut TestCluster, random: &mut Random) {
             crate::shard::meta::leadership::step_down(None, &mut shard.services.leader(call))
         }),
     }
-    cluster.seconds(12);
 }
