@@ -4,3 +4,4 @@ mod prefetch;
 mod publish;
 pub(super) mod raft_log;
 mod store;
+mod unit;

@@ -11,6 +11,24 @@ use jetstream_api::types::{MAX_SEQUENCE, StreamSequence};
 use jetstream_util::time::{Now, Timestamp};
 
 impl FileStore {
+    /// Prepares to append messages of `len` bytes. `timestamp` is theirs, if it comes from this
+    /// server's clock.
+    #[inline]
+    pub(super) fn prepare_append(&mut self, timestamp: Option<i64>, len: u64) -> StoreResult<()> {
+        if self.unit.is_some() {
+            return Ok(());
+        }
+        if !self.maintenance.displaced.is_empty() && self.records_displacements() {
+            // Recovery or expiry has removed messages without writing tombstones. Storing a message
+            // may free room under the limits, and the next recovery would then keep those messages.
+            self.append_tombstones_of_displaced(Placement::Anywhere)?;
+        }
+        if let Some(timestamp) = timestamp {
+            self.roll_if_earlier(timestamp)?;
+        }
+        self.find_room(len)
+    }
+
     /// Implements [`crate::Store::store_raw_message`].
     pub(super) fn store(
         &mut self,

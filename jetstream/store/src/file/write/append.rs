@@ -35,28 +35,6 @@ pub(in crate::file) enum Placement {
 }
 
 impl FileStore {
-    /// Prepares to append messages of `len` bytes. `timestamp` is theirs, if it comes from this
-    /// server's clock.
-    #[inline]
-    pub(in crate::file) fn prepare_append(
-        &mut self,
-        timestamp: Option<i64>,
-        len: u64,
-    ) -> StoreResult<()> {
-        if self.unit.is_some() {
-            return Ok(());
-        }
-        if !self.maintenance.displaced.is_empty() && self.records_displacements() {
-            // Recovery or expiry has removed messages without writing tombstones. Storing a message
-            // may free room under the limits, and the next recovery would then keep those messages.
-            self.append_tombstones_of_displaced(Placement::Anywhere)?;
-        }
-        if let Some(timestamp) = timestamp {
-            self.roll_if_earlier(timestamp)?;
-        }
-        self.find_room(len)
-    }
-
     /// Flushes if enough bytes are pending. The messages are stored regardless: a later call reports
     /// a write error, at the latest the sync.
     #[inline]
@@ -145,7 +123,7 @@ impl FileStore {
     }
 
     /// Starts a new last block if a record of `len` bytes does not fit into the current last block.
-    pub(super) fn roll_if_full(&mut self, len: u64) -> StoreResult<()> {
+    pub(in crate::file) fn roll_if_full(&mut self, len: u64) -> StoreResult<()> {
         if !self.last_block_takes(len) {
             self.roll()?;
             self.block_size.adapt(&self.blocks, self.now.steady);

@@ -8,4 +8,3 @@ pub(super) mod meta;
 mod next_key;
 mod summary_removal;
 mod sync;
-mod unit;

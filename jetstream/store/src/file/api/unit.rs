@@ -3,17 +3,17 @@
 //! Invariant: while a unit is open, the store starts no block, writes nothing to a file, and needs
 //! no further disk space. So the unit is in one block, and a full disk cannot interrupt it.
 
-use super::append::Placement;
 use crate::error::StoreResult;
 use crate::file::FileStore;
 use crate::file::format::unit::{Unit, marker};
+use crate::file::write::append::Placement;
 
 /// The bytes reserved for a unit's markers.
 const MARKER_BYTES: u64 = 128;
 
 impl FileStore {
     /// Implements [`crate::Store::start_unit`].
-    pub(in crate::file) fn open_unit(&mut self, unit: Unit, bytes: u64) -> StoreResult<()> {
+    pub(super) fn open_unit(&mut self, unit: Unit, bytes: u64) -> StoreResult<()> {
         debug_assert!(self.config.resumes_from_last_message(), "recovery would ignore the unit");
         self.writable()?;
         self.overdue_limits.check()?;
@@ -25,7 +25,7 @@ impl FileStore {
     }
 
     /// Implements [`crate::Store::end_unit`].
-    pub(in crate::file) fn close_unit(&mut self) {
+    pub(super) fn close_unit(&mut self) {
         if self.unit.is_some_and(|unit| self.totals.last.seq < unit.last) {
             let given_up = self.append_record(&marker(&[]), Placement::WithLastMessage);
             debug_assert!(given_up.is_ok(), "an open unit only appends to a buffer");
