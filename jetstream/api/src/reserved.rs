@@ -8,7 +8,7 @@
 //! answer with its own rights. So neither a reply subject nor a destination may be a subject on
 //! which a message is a command. [`crate::destination`] checks destinations.
 //!
-//! `$JSC.` and the rest of `$SYS.` need no rule: servers take commands on them only in the system
+//! The rest of `$JSC.` and of `$SYS.` needs no rule: servers take commands on them only in the system
 //! account.
 
 use crate::subjects::is_dead_letter_reply;
@@ -67,6 +67,9 @@ impl Rule {
             // Restricted to the system account and servers, because RAFT entries can name any
             // account, and subjects of the system account.
             Some(Rule { publish: &[SystemClient, Server], reply: &[SystemClient, Server] })
+        } else if subject.starts_with(b"$JSC.PROVISIONAL.") {
+            // These messages assign consumers, which a denial of `$NRG.>` is meant to prevent.
+            Some(Rule { publish: &[Server], reply: &[Server] })
         } else if has_routing_prefix(subject) {
             // Only servers may use a routing prefix, because the next server removes the prefix and
             // does not check the remaining subject.
@@ -154,6 +157,7 @@ mod tests {
         for (subject, publish, reply) in [
             ("_INBOX.a", "yyyyy", "yyyyy"),
             ("$NRG.P.group", "-y--y", "-y--y"),
+            ("$JSC.PROVISIONAL.peer", "----y", "----y"),
             ("_GR_.aaaaaa.bbbbbb.a", "----y", "----y"),
             ("$JS.DL.1.2", "--yyy", "--yyy"),
             ("$GR.aaaa.a", "----y", "----y"),
