@@ -39,10 +39,10 @@ pub struct ChangeQueue {
     reopening: VecDeque<(StreamId, VecDeque<Change>)>,
     /// The changes that wait, by stream.
     blocked: BTreeMap<Asset, BlockedChanges>,
-    /// The latest change of each consumer that is waiting for its stream's replica, by stream and
+    /// The changes of each consumer that is waiting for its stream's replica, by stream and
     /// consumer name. A deferred change blocks no other change, because a later change may restore
     /// the stream's quorum.
-    deferred: BTreeMap<Asset, BTreeMap<String, (Change, Origin)>>,
+    deferred: BTreeMap<Asset, BTreeMap<String, Vec<(Change, Origin)>>>,
 }
 
 impl ChangeQueue {
@@ -108,9 +108,9 @@ impl ChangeQueue {
         changes.rev().for_each(|change| self.queued.push_front(change));
     }
 
-    /// Defers a consumer's change until the replica of the consumer's stream can be read.
-    pub fn defer(&mut self, stream: Asset, consumer: &str, change: Change, origin: Origin) {
-        self.deferred.entry(stream).or_default().insert(consumer.to_owned(), (change, origin));
+    /// Defers a consumer's changes until the replica of the consumer's stream can be read.
+    pub fn defer(&mut self, stream: Asset, consumer: &str, changes: Vec<(Change, Origin)>) {
+        self.deferred.entry(stream).or_default().insert(consumer.to_owned(), changes);
     }
 
     /// Returns whether `asset` is a consumer whose start is deferred.
@@ -120,9 +120,9 @@ impl ChangeQueue {
         waiting.is_some_and(|(consumers, name)| consumers.contains_key(name))
     }
 
-    /// Drops a consumer's deferred change. Returns whether the consumer had a deferred change.
-    pub fn drop_deferred(&mut self, stream: &Asset, consumer: &str) -> bool {
-        self.deferred.get_mut(stream).and_then(|it| it.remove(consumer)).is_some()
+    /// Takes a consumer's deferred changes.
+    pub fn take_deferred(&mut self, stream: &Asset, consumer: &str) -> Vec<(Change, Origin)> {
+        self.deferred.get_mut(stream).and_then(|it| it.remove(consumer)).unwrap_or_default()
     }
 
     /// Queues the deferred changes of a stream's consumers ahead of all later changes.
@@ -131,7 +131,10 @@ impl ChangeQueue {
         let Some(deferred) = self.deferred.remove(&stream) else { return };
         let blocked = self.blocked.get_mut(&stream).map(|blocked| &mut blocked.changes);
         let queue = blocked.unwrap_or(&mut self.queued);
-        deferred.into_values().for_each(|change| queue.push_front(change));
+        deferred
+            .into_values()
+            .flat_map(|it| it.into_iter().rev())
+            .for_each(|change| queue.push_front(change));
     }
 
     /// Queues the consumers that an unreplicated stream must open before it starts.
@@ -155,9 +158,11 @@ impl ChangeQueue {
                 "a change blocks its own stream"
             );
         }
-        for (name, (change, _)) in self.deferred.values().flatten() {
+        for (name, changes) in self.deferred.values().flatten() {
             assert!(
-                matches!(change, Change::Consumer(it, _) if it.name == *name),
+                changes
+                    .iter()
+                    .all(|it| matches!(&it.0, Change::Consumer(it, _) if it.name == *name)),
                 "only the start of {name} is deferred"
             );
         }
@@ -199,16 +204,15 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_deferred_change_resumes_once_the_stream_is_unblocked() {
+    fn deferred_changes_resume_in_order_once_the_stream_is_unblocked() {
         let (mut queue, s) = (ChangeQueue::default(), asset("A", "S", None));
-        queue.defer(s.clone(), "c", change("S", "a"), Origin::Log);
-        queue.defer(s.clone(), "c", change("S", "b"), Origin::Log);
-        queue.defer(s.clone(), "d", change("S", "x"), Origin::Log);
-        assert!(queue.drop_deferred(&s, "d") && !queue.drop_deferred(&s, "d"));
+        queue.defer(s.clone(), "c", ["a", "b"].map(|it| (change("S", it), Origin::Log)).into());
+        queue.defer(s.clone(), "d", vec![(change("S", "x"), Origin::Log)]);
+        assert_eq!([(); 2].map(|()| queue.take_deferred(&s, "d").len()), [1, 0]);
         queue.block(s.clone(), change("S", "c"), Origin::Log, ms(0));
         queue.resume_deferred("A", "S");
         assert!(!queue.has_queued());
         queue.unblock(&s);
-        assert_eq!(drain(&mut queue), "bc");
+        assert_eq!(drain(&mut queue), "abc");
     }
 }

@@ -268,14 +268,14 @@ impl<'a> HostingContext<'a> {
     }
 
     /// See [`ChangeQueue::defer`].
-    pub fn defer(&mut self, consumer: &str, change: Change, origin: Origin) {
-        debug_assert!(self.is_own(&change));
-        self.changes.defer(self.stream.clone(), consumer, change, origin);
+    pub fn defer(&mut self, consumer: &str, changes: Vec<(Change, Origin)>) {
+        debug_assert!(changes.iter().all(|(change, _)| self.is_own(change)));
+        self.changes.defer(self.stream.clone(), consumer, changes);
     }
 
-    /// See [`ChangeQueue::drop_deferred`].
-    pub fn drop_deferred(&mut self, consumer: &str) -> bool {
-        self.changes.drop_deferred(self.stream, consumer)
+    /// See [`ChangeQueue::take_deferred`].
+    pub fn take_deferred(&mut self, consumer: &str) -> Vec<(Change, Origin)> {
+        self.changes.take_deferred(self.stream, consumer)
     }
 
     /// See [`ChangeQueue::resume_deferred`].

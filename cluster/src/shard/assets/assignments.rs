@@ -953,6 +953,10 @@ fn has_log(group: &Group, cx: &HostingContext<'_>) -> Result<bool, DirectoryErro
         || cx.engine().files().exists(&cx.facts.log_dir(&group.name))?)
 }
 
+/// The most earlier requests that wait for one deferred consumer. Clients that retry while the
+/// stream has no quorum would otherwise add requests without end.
+const MAX_DEFERRED_REPLIES: usize = 256;
+
 /// Defers the start of an unreplicated consumer while its stream's replica cannot be read. Returns
 /// whether the change was deferred. Replicated consumers wait in
 /// `ConsumerReplica::start_delivering` instead.
@@ -966,9 +970,9 @@ fn try_defer(
         return false;
     };
     let (stream, name) = (cx.stream, &consumer.name);
-    let was_deferred = cx.drop_deferred(name);
+    let mut deferred = cx.take_deferred(name);
     if matches!(change, Change::NoConsumer(..)) || !consumer.group.has(cx.facts.own) {
-        if was_deferred {
+        if !deferred.is_empty() {
             cx.remove_stored_consumer(name);
         }
         return false;
@@ -1001,7 +1005,15 @@ fn try_defer(
     {
         return false;
     }
-    cx.defer(name, change.clone(), origin);
+    // The latest change suffices, but the clients of earlier ones wait for their replies.
+    deferred.retain(|(earlier, origin)| {
+        let is_awaited =
+            |it: &ConsumerAssignment| !it.reply.is_empty() && it.group.name == consumer.group.name;
+        *origin == Origin::Log && matches!(earlier, Change::Consumer(it, _) if is_awaited(it))
+    });
+    deferred.truncate(MAX_DEFERRED_REPLIES);
+    deferred.push((change.clone(), origin));
+    cx.defer(name, deferred);
     true
 }
 

@@ -139,3 +139,28 @@ fn a_consumer_stays_paused_after_a_change_of_leader() {
     cluster.run_for(Duration::from_secs(1));
     assert_eq!(next(&mut cluster, 2).expect("a message").0, "0");
 }
+
+/// The consumer waits for a ReadIndex round of its stream, during which the other requests arrive.
+#[test]
+fn each_of_several_identical_creations_of_an_unreplicated_consumer_gets_its_reply() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..3);
+    cluster.transit().delay = std::time::Duration::from_millis(2);
+    let inbox = cluster.subscribe(0, "created");
+    for round in 0..5 {
+        let name = format!("c{round}");
+        let config = json!({ "durable_name": name, "ack_policy": "explicit", "num_replicas": 1 });
+        let body = json!({ "stream_name": "S", "config": config }).to_string();
+        for _ in 0..3 {
+            cluster.publish(0, &format!("$JS.API.CONSUMER.CREATE.S.{name}"), "created", "", &body);
+        }
+        cluster.seconds(1);
+        let replies = cluster.take(inbox).into_iter().map(|it| serde_json::from_slice(&it.payload));
+        let pending: Vec<_> = replies
+            .map(|it: serde_json::Result<serde_json::Value>| {
+                it.expect("JSON")["num_pending"].clone()
+            })
+            .collect();
+        assert_eq!(pending, [3; 3], "round {round}");
+    }
+}
