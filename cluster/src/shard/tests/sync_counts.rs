@@ -79,6 +79,41 @@ fn a_consumer_update_waits_for_at_most_two_syncs() {
     }
 }
 
+/// The meta log and the store take one sync each. A replicated stream adds its election and its
+/// first entry, without which a restart would take the stream for one that has lost all its files.
+#[test]
+fn a_stream_creation_waits_for_at_most_four_syncs() {
+    for (replicas, expected) in [(1, 2), (3, 4)] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let body = json!({ "name": "T", "num_replicas": replicas }).to_string();
+        assert_eq!(syncs_until_reply(&mut cluster, "STREAM.CREATE.T", &body), expected);
+    }
+}
+
+#[test]
+fn a_power_loss_directly_after_a_stream_creation_reports_no_loss() {
+    for seed in 0..4 {
+        let mut cluster = TestCluster::with(3, Default::default(), seed);
+        let inbox = cluster.subscribe(0, "created");
+        cluster.transit().sync_time = SYNC_TIME;
+        cluster.transit().job_time.extend((0..3).map(|server| (server, SYNC_TIME)));
+        let body = json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 3 }).to_string();
+        cluster.publish(0, "$JS.API.STREAM.CREATE.S", "created", "", &body);
+        let replied = (0..5_000).any(|_| {
+            cluster.run_for(Duration::from_millis(1));
+            !cluster.take(inbox).is_empty()
+        });
+        assert!(replied);
+
+        cluster.transit().sync_time = Duration::ZERO;
+        cluster.transit().job_time.clear();
+        cluster.restart_all(true);
+        cluster.fill(0..3);
+        assert_eq!(cluster.content("S"), ["0", "1", "2"]);
+        assert!(!cluster.log().contains("starts empty"), "{}", cluster.log());
+    }
+}
+
 /// A replicated consumer's vote takes one sync, and its start position shares the next with the
 /// leader's first entry.
 #[test]
