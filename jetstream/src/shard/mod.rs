@@ -308,6 +308,11 @@ impl Shard {
         self.entry(id).is_none_or(StreamEntry::can_apply)
     }
 
+    /// Like [`Shard::can_apply`], but a new consumer may also begin its search at once.
+    pub fn is_store_idle(&self, id: StreamId) -> bool {
+        self.entry(id).is_none_or(|entry| entry.can_apply() && entry.queue.can_lend_to_reader())
+    }
+
     /// The entry of a consumer.
     pub fn consumer(&self, id: ConsumerId) -> Option<&ConsumerEntry> {
         self.entry(id)?.consumers.get(id)

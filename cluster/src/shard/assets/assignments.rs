@@ -106,6 +106,9 @@ pub(crate) struct Hosting {
     /// The accounts that have streams on this server but are not loaded, and when to request each
     /// account again.
     missing_accounts: BTreeMap<String, Time>,
+    /// The streams whose changes wait for a job that has their store. Any job may have it, so no
+    /// event says when it is free.
+    awaiting_store: BTreeMap<StreamId, Asset>,
     /// Accounts with running streams.
     accounts: BTreeSet<String>,
     failures: Failures,
@@ -171,6 +174,7 @@ impl Hosting {
         debug_assert_eq!(stream_of(&change), *cx.stream);
         if cx.is_blocked() || self.must_wait(cx.stream, &change, cx.time, &mut cx.local()) {
             cx.block(change, origin);
+            self.watch_store(cx);
             return false;
         }
         if cx.facts.is_disabled() {
@@ -189,8 +193,21 @@ impl Hosting {
         if followed.is_pending() || cx.is_opening() {
             // Retry the change soon, but not before the store has finished opening or closing.
             cx.block(change, origin);
+            self.watch_store(cx);
         }
         true
+    }
+
+    fn watch_store(&mut self, cx: &HostingContext<'_>) {
+        if let Some(id) = cx.hosted().filter(|id| !cx.engine().is_store_idle(*id)) {
+            self.awaiting_store.entry(id).or_insert_with(|| cx.stream.clone());
+        }
+    }
+
+    /// Returns the streams with blocked changes whose stores have become free.
+    pub(crate) fn take_freed(&mut self, engine: &Shard) -> Vec<Asset> {
+        let freed = self.awaiting_store.extract_if(.., |id, _| engine.is_store_idle(*id));
+        freed.map(|(_, stream)| stream).collect()
     }
 
     fn must_wait(
@@ -259,7 +276,7 @@ impl Hosting {
         let stream = cx.stream;
         let Some((first, since)) = cx.changes().first_blocked(stream) else { return };
         if self.must_wait(stream, &first, since, &mut cx.local()) {
-            return;
+            return self.watch_store(cx);
         }
         cx.unblock();
         if !cx.engine().accounts().is_enabled(&stream.account) {

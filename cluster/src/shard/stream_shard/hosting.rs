@@ -18,6 +18,9 @@ impl StreamShard {
     pub(super) fn carry_out_assignments(&mut self, call: &mut DriverCall<'_>) {
         self.leadership.check_observed(&mut self.assets, &mut self.services.replication(call));
         self.follow_restores(call);
+        for stream in self.hosting.take_freed(call.engine) {
+            self.hosting.unblock(&mut self.services.hosting(&stream, call));
+        }
         self.host_queued(call);
 
         let (facts, changes) = (&self.services.facts, &self.services.changes);

@@ -391,3 +391,55 @@ fn a_new_leader_reads_less_than_a_twentieth_of_a_backlog() {
         assert_eq!(cluster.content("S").len(), left, "{retention}");
     }
 }
+
+#[test]
+fn a_new_consumer_starts_as_soon_as_a_job_returns_the_store() {
+    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+    fill_backlog(&mut cluster);
+    let (host, created) = (cluster.leader_of("S"), cluster.subscribe(0, "created"));
+    for millis in [3, 5, 14] {
+        let job_time = Duration::from_millis(millis);
+        let until = cluster.now.saturating_add(job_time);
+        cluster.transit().hung_until.insert(host, until);
+        cluster.publish(
+            0,
+            "$JS.API.STREAM.MSG.DELETE.S",
+            "erased",
+            "",
+            &format!(r#"{{"seq":{millis}}}"#),
+        );
+        let body = json!({ "stream_name": "S", "config": { "mem_storage": true } }).to_string();
+        cluster.run_for(Duration::from_millis(1));
+        cluster.publish(0, &format!("$JS.API.CONSUMER.CREATE.S.c{millis}"), "created", "", &body);
+
+        cluster.run_for(job_time - Duration::from_millis(2));
+        assert!(cluster.take(created).is_empty(), "the erasure has the store");
+        cluster.run_for(Duration::from_millis(2));
+        assert_eq!(cluster.take(created).len(), 1, "after a job of {millis} ms");
+        cluster.seconds(1);
+    }
+}
+
+/// Each new consumer searches the stream in a job, after which the stream's readers get a turn.
+#[test]
+fn consumers_that_are_created_together_wait_only_for_the_searches_before_theirs() {
+    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+    for part in 0..12 {
+        let kind = if part < 10 { "old" } else { "new" };
+        let subjects: Vec<String> = (0..1_000).map(|n| format!("s.{kind}.{part}-{n}")).collect();
+        cluster.send_all(&subjects.iter().map(|it| (it.as_str(), "", "x")).collect::<Vec<_>>());
+    }
+
+    let created = cluster.subscribe(0, "created");
+    cluster.subscribe(0, "push");
+    // A job takes two steps of the simulation's clock.
+    cluster.transit().job_time.extend((0..3).map(|server| (server, Duration::from_micros(100))));
+    for number in 0..4 {
+        let config =
+            json!({ "mem_storage": true, "filter_subject": "s.new.*", "deliver_subject": "push" });
+        let body = json!({ "stream_name": "S", "config": config }).to_string();
+        cluster.publish(0, &format!("$JS.API.CONSUMER.CREATE.S.c{number}"), "created", "", &body);
+    }
+    cluster.run_for(Duration::from_millis(20));
+    assert_eq!(cluster.take(created).len(), 4);
+}
