@@ -105,6 +105,16 @@ impl Stream {
         Ok(())
     }
 
+    /// Returns whether erasing a message does more than removing it. An encrypted record is never
+    /// overwritten, but must be kept out of remote storage.
+    pub fn erases(&self) -> bool {
+        use jetstream_api::remote::{is_marked, is_requested};
+        let config = &self.config;
+        let is_encrypted =
+            self.context.is_encrypted && config.storage == jetstream_api::config::StorageType::File;
+        !is_encrypted || is_requested(config) || is_marked(config)
+    }
+
     /// Completes a client's delete with the store's result.
     ///
     /// # Errors

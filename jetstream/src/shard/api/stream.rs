@@ -152,11 +152,12 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         entry.stream.check_delete()?;
         let sequence = StreamSequence::new(body.sequence);
         let mut random = cx.files.secrets()();
-        let remove = move |store: &mut dyn Store| match body.no_erase {
-            true => store.remove(sequence),
-            false => store.erase(sequence, &mut *random),
+        let erase = !body.no_erase && entry.stream.erases();
+        let remove = move |store: &mut dyn Store| match erase {
+            true => store.erase(sequence, &mut *random),
+            false => store.remove(sequence),
         };
-        let cost = if body.no_erase { cost_of_removal(entry) } else { entry.cost_of_erasure() };
+        let cost = if erase { entry.cost_of_erasure() } else { cost_of_removal(entry) };
         request.on_store(entry, cost, remove, cx, move |entry, request, removed, cx| {
             let deleted =
                 entry.write_stream(cx, |it, cx| it.stream.end_delete(sequence, removed, cx.now));

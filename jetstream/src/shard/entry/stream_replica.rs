@@ -326,6 +326,7 @@ impl StreamEntry {
         erase: bool,
         cx: &mut ShardContext<'_>,
     ) -> Poll<RemovalResult> {
+        let erase = erase && self.stream.erases();
         if !erase && self.awaits_prefetch(Access::Remove(sequence), cx) {
             return Poll::Ready(Err(ApplyError::Busy));
         }

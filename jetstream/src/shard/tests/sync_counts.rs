@@ -504,6 +504,22 @@ fn at_most_two_erasures_run_concurrently() {
 }
 
 #[test]
+fn an_erasure_in_an_encrypted_stream_is_no_long_job() {
+    let mut settings = settings();
+    let cipher = jetstream_store::file::encryption::Cipher::ChaCha;
+    settings.keys = Some(Keys { current: "key".into(), previous: String::new(), cipher });
+    let accounts = [("$G", tiers(AccountLimits::UNLIMITED))];
+    let mut bench = Bench::with(journaled(&SimDisk::new(1)), settings, &accounts);
+    bench.create("S", "");
+    (0..2).for_each(|_| _ = bench.request("S", "x"));
+
+    let before = bench.engine.jobs.long_finished;
+    assert_eq!(bench.api("STREAM.MSG.DELETE.S", r#"{"seq":1}"#)["success"], true);
+    assert_eq!(bench.engine.jobs.long_finished, before);
+    assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 1);
+}
+
+#[test]
 fn the_journal_of_an_encrypted_store_is_encrypted() {
     let (disk, mut settings) = (SimDisk::new(1), settings());
     let cipher = jetstream_store::file::encryption::Cipher::ChaCha;
