@@ -40,6 +40,9 @@ type operation struct {
 // The number of messages that a client publishes or fetches before it waits.
 const window = 100
 
+// The name of the get that is linearizable on this server. All other reads are eventual.
+const getAtLeader = "get at the leader"
+
 var (
 	publishPipelined = &operation{name: "pipelined publish", step: pipelined(func(int) nats.Header { return nil })}
 	publishWithTTL   = &operation{name: "pipelined publish with a TTL", step: pipelined(header("Nats-TTL", "1s"))}
@@ -76,6 +79,10 @@ var operations = []*operation{
 		return c.stream.Purge(background, jetstream.WithPurgeSubject(c.supplySubject(number)))
 	})},
 	{name: "get by sequence", kind: reads, step: reading(func(c *client, number int) error {
+		message, err := c.stream.GetMsg(background, c.sequenceOf(number))
+		return c.checkPayload(number, message, err)
+	})},
+	{name: getAtLeader, kind: reads, step: reading(func(c *client, number int) error {
 		message, err := c.stream.GetMsg(background, c.sequenceOf(number))
 		return c.checkPayload(number, message, err)
 	})},

@@ -281,6 +281,12 @@ func (t *trial) streamConfig() jetstream.StreamConfig {
 		Name: t.name, Subjects: []string{t.name + ".>"}, Retention: t.retention, Replicas: 1, AllowDirect: true, AllowRollup: true,
 		AllowAtomicPublish: t.operation == atomicBatch, AllowMsgTTL: t.operation == publishWithTTL,
 	}
+	if t.operation.name != getAtLeader {
+		// The Go server ignores this key. Any of its replicas answers a direct get, or starts a consumer.
+		config.Metadata = map[string]string{"read_consistency": "eventual"}
+	} else {
+		config.AllowDirect = false
+	}
 	if t.placement == threeReplicas {
 		config.Replicas = 3
 	}
