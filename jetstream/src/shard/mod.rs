@@ -58,7 +58,7 @@ pub use api::info::StreamView;
 pub use api::request::{CompletedRequest, NoRequester, Requester};
 pub use assets::saved_tail::SavedTail;
 pub use catalog::validate::{CatalogView, PlannedConsumer, PlannedStream};
-pub use commit::gathering::Gathering;
+pub use commit::gathering::{Crowd, Gathering};
 pub use consumer_set::{ConsumerEntry, ConsumerSet};
 pub use context::ShardContext;
 pub use disk_use::{FileTotals, measure_disk_use};

@@ -495,6 +495,11 @@ impl LogJob {
         fit(&self.writes, room) && !is_slow && !only_reads
     }
 
+    /// Returns the number of writes that are still to be done.
+    pub fn write_count(&self) -> usize {
+        self.writes.len()
+    }
+
     /// Returns when the job began, if it takes about as long as a sync of the journal.
     pub fn shared_sync_since(&self) -> Option<Instant> {
         self.awaits_shared_sync.then_some(self.now.steady)

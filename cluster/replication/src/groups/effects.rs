@@ -62,7 +62,7 @@ impl Groups {
         }
 
         let has_work = !writes.is_empty() || !reads.is_empty();
-        if !writes.is_empty() && group.log.syncs_entries() {
+        if !writes.is_empty() && group.crowd.is_crowded() && group.log.syncs_entries() {
             self.held.gathering.arrived();
         }
         for write in writes {

@@ -8,7 +8,7 @@ use cluster_raft::storage::{GroupLog, LogOptions};
 use cluster_raft::types::{PeerId, PeerState};
 use cluster_raft::{Config, Raft};
 use cluster_raft::{Liveness, State};
-use jetstream::shard::GroupId;
+use jetstream::shard::{Crowd, GroupId};
 use jetstream_api::config::StorageType;
 use jetstream_store::memory_budget::Purpose;
 use jetstream_util::meter::Charge;
@@ -48,6 +48,8 @@ pub(super) struct Group {
     pub(super) reads: bool,
     /// Whether the group's log is in the [`WorkQueue`].
     pub(super) has_work: bool,
+    /// See [`HeldLogs`](super::held_logs::HeldLogs).
+    pub(super) crowd: Crowd,
     /// Whether a job on another thread holds the log's files.
     pub(super) is_out: bool,
     /// The partner shards under which [`Partners`] has registered this group.

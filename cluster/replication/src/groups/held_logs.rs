@@ -14,25 +14,30 @@ pub(super) struct HeldLogs {
     logs: Vec<GroupId>,
 }
 
-impl HeldLogs {
-    pub(super) fn began(&mut self, jobs: &[(GroupId, LogJob)]) {
-        if let Some(now) = syncs_since(jobs) {
-            self.gathering.began(now);
-        }
-    }
-
-    pub(super) fn ended(&mut self, jobs: &[(GroupId, LogJob)], now: Instant) {
-        if let Some(began) = syncs_since(jobs) {
-            self.gathering.ended(began, now);
-        }
-    }
-}
-
-fn syncs_since(jobs: &[(GroupId, LogJob)]) -> Option<Instant> {
-    jobs.iter().find_map(|(_, job)| job.shared_sync_since())
-}
-
 impl Groups {
+    /// Records that the jobs of some logs have begun together.
+    pub(super) fn log_jobs_began(&mut self, jobs: &[(GroupId, LogJob)]) {
+        for (id, job) in jobs {
+            let Some(group) = self.groups.get_mut(id) else { continue };
+            let Some(now) = job.shared_sync_since() else { continue };
+            group.crowd.began(job.write_count() as u64);
+            if group.crowd.is_crowded() {
+                self.held.gathering.began(now);
+            }
+        }
+    }
+
+    /// Records that those jobs have ended.
+    pub(super) fn log_jobs_ended(&mut self, jobs: &[(GroupId, LogJob)], now: Instant) {
+        for (id, job) in jobs {
+            let Some(began) = job.shared_sync_since() else { continue };
+            self.held.gathering.ended(began, now);
+            if let Some(group) = self.groups.get_mut(id) {
+                group.crowd.ended(group.log.has_work());
+            }
+        }
+    }
+
     /// Holds back or releases the logs that have work. Call this at the end of each turn.
     #[inline]
     pub fn gather(&mut self, now: Instant) {
@@ -40,7 +45,9 @@ impl Groups {
             return self.release_held();
         }
         let can_wait = |id: &GroupId| {
-            self.groups.get(id).is_some_and(|it| !it.refills && it.log.awaits_shared_sync())
+            self.groups.get(id).is_some_and(|it| {
+                it.crowd.is_crowded() && !it.refills && it.log.awaits_shared_sync()
+            })
         };
         self.held.logs.extend(self.work.take_logs(can_wait));
     }

@@ -166,7 +166,7 @@ pub fn finish(
         Kind::Groups(work) => {
             let (groups, time) = groups.expect("the groups have handed out the job");
             if let GroupWork::Logs(jobs) = &work {
-                groups.held.ended(jobs, now.steady);
+                groups.log_jobs_ended(jobs, now.steady);
             }
             groups.finish(work, time, out);
         }

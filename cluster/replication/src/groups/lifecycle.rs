@@ -103,6 +103,7 @@ impl Groups {
             log,
             deadline: Time::MAX,
             log_deadline: None,
+            crowd: Default::default(),
             unapplied,
             unwritten_bytes: 0,
             memory: options.memory.charge(Purpose::RaftEntries),

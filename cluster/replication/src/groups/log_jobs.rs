@@ -75,7 +75,7 @@ impl Groups {
             job
         })?;
         if let GroupWork::Logs(jobs) = &work {
-            self.held.began(jobs);
+            self.log_jobs_began(jobs);
         }
         Some(work)
     }

@@ -119,3 +119,31 @@ fn a_lone_client_waits_for_nobody() {
     let job = syncs_per_round(&mut work_queue(), 1, &JOB);
     assert!(job < 4.4, "a replicated job: {job}");
 }
+
+/// Each write finds a sync running, and would join the next one at once: one and a half syncs.
+#[test]
+fn occasional_writes_to_many_streams_are_not_held_back() {
+    const STREAMS: usize = 20;
+    for (mut cluster, replicas) in [(TestCluster::standalone(), 1), (TestCluster::new(3), 3)] {
+        for number in 0..STREAMS {
+            cluster.add_stream(json!({ "name": format!("T{number}"), "num_replicas": replicas }));
+            cluster.send(&format!("T{number}"), "", "first");
+        }
+        let transit = cluster.transit();
+        (transit.sync_time, transit.has_serial_syncs) = (SYNC_TIME, true);
+
+        let inbox = cluster.subscribe(0, "acks");
+        let (mut sent, mut waiting, mut waited) = (0, 0, Duration::ZERO);
+        for step in 0..4_000 {
+            if step % 17 == 0 {
+                cluster.publish(0, &format!("T{}", sent % STREAMS), "acks", "", "x");
+                (sent, waiting) = (sent + 1, waiting + 1);
+            }
+            cluster.run_for(Duration::from_millis(1));
+            waited += Duration::from_millis(waiting);
+            waiting -= cluster.take(inbox).len() as u64;
+        }
+        let syncs = waited.div_duration_f64(SYNC_TIME) / sent as f64;
+        assert!(syncs <= 1.55, "R{replicas}: {syncs}");
+    }
+}

@@ -5,6 +5,9 @@
 //! syncs, or for three behind the job of another stream. So small writes are held back while a sync
 //! runs, and then for as long as further writes keep arriving, up to a quarter of a sync.
 //!
+//! Only the writes of a [`Crowd`] are held back. Any other write is served soonest if it joins the
+//! journal's next frame at once, because no later write would have to wait for its job.
+//!
 //! Invariant: nothing is held back on a fast disk, or for a client that writes alone.
 
 use jetstream_util::time::Instant;
@@ -21,6 +24,38 @@ const PAUSE_SHARES: u32 = 4;
 /// A sync that takes this many times as long as usual holds back nothing any more, because only
 /// its own file may be slow.
 const OVERDUE_FACTOR: u32 = 2;
+
+/// Tracks whether the writes of one stream or log usually meet each other.
+#[derive(Default, Debug)]
+pub struct Crowd {
+    /// Rises with each sync that has had company, and falls with each other sync.
+    level: u8,
+    has_several: bool,
+}
+
+impl Crowd {
+    const CROWDED: u8 = 3;
+    const HIGHEST: u8 = 2 * Crowd::CROWDED;
+
+    /// Returns whether [`Gathering`] applies.
+    pub fn is_crowded(&self) -> bool {
+        self.level >= Crowd::CROWDED
+    }
+
+    /// Records that a sync of so many writes has begun.
+    pub fn began(&mut self, writes: u64) {
+        self.has_several = writes > 1;
+    }
+
+    /// Records the end of that sync, and whether a write has arrived meanwhile.
+    pub fn ended(&mut self, is_behind: bool) {
+        self.level = if self.has_several || is_behind {
+            Crowd::HIGHEST.min(self.level + 1)
+        } else {
+            self.level.saturating_sub(1)
+        };
+    }
+}
 
 /// Decides when the next sync of small writes begins.
 #[derive(Default, Debug)]
@@ -47,7 +82,7 @@ impl Gathering {
         self.sync_time >= SLOW_SYNC
     }
 
-    /// Records that a write needs a sync.
+    /// Records that a write of a crowd needs a sync.
     pub fn arrived(&mut self) {
         self.has_news = true;
     }
@@ -83,12 +118,12 @@ impl Gathering {
         self.holds_until
     }
 
-    /// Records that a sync of small writes has begun.
+    /// Records that a sync with small writes of a crowd has begun.
     pub fn began(&mut self, now: Instant) {
         self.running_since = Some(now);
     }
 
-    /// Records the end of a sync that began at `began`. Writes that have shared a sync may each
+    /// Records the end of any small sync, which began at `began`. Writes that have shared a sync may each
     /// report it.
     pub fn ended(&mut self, began: Instant, now: Instant) {
         self.running_since.take_if(|latest| *latest == began);

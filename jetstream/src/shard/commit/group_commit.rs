@@ -8,7 +8,7 @@
 use super::checkpoint::CheckpointTimer;
 use super::deferred_writes::DeferredWrites;
 use super::flush_order::FlushOrder;
-use super::gathering::Gathering;
+use super::gathering::{Crowd, Gathering};
 use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
 use super::reservation::Reservation;
 use crate::shard::assets::staging::FileStaging;
@@ -59,8 +59,8 @@ pub(crate) struct SyncState {
     /// Something was stored that is not committed yet.
     is_dirty: bool,
     job: SyncJob,
-    /// Whether the last awaited sync was small enough to share a sync of the journal.
-    shares_syncs: bool,
+    /// Counts only the awaited syncs that are small enough to share a sync of the journal.
+    crowd: Crowd,
     /// When the current job began, if [`Gathering`] knows of it.
     shared_since: Option<Instant>,
     /// When to sync the data that was acknowledged without a sync.
@@ -122,7 +122,7 @@ impl GroupCommit {
     }
 
     pub(crate) fn mark_dirty(&mut self, id: StreamId, state: &mut SyncState) {
-        if state.shares_syncs {
+        if state.crowd.is_crowded() {
             self.gathering.arrived();
         }
         if !std::mem::replace(&mut state.is_dirty, true) && !state.job.is_awaited() {
@@ -279,7 +279,7 @@ impl StreamEntry {
         if !is_awaited && self.stream.flow_deadline().is_some() {
             return false;
         }
-        if cx.commits.holds && has_messages && self.sync.shares_syncs {
+        if cx.commits.holds && has_messages && self.sync.crowd.is_crowded() {
             self.sync.job = SyncJob::Held;
             cx.commits.held.push(self.id);
             return true;
@@ -287,10 +287,14 @@ impl StreamEntry {
 
         let Some(disk) = self.stream.start_sync() else { return false };
         self.sync.job = SyncJob::Awaited;
-        self.sync.shares_syncs = disk.shares_syncs() && !self.stream.is_replicated();
-        if self.sync.shares_syncs {
+        if disk.shares_syncs() && !self.stream.is_replicated() {
             self.sync.shared_since = Some(cx.now.steady);
-            cx.commits.gathering.began(cx.now.steady);
+            self.sync.crowd.began(uncommitted(&self.stream));
+            if self.sync.crowd.is_crowded() {
+                cx.commits.gathering.began(cx.now.steady);
+            }
+        } else {
+            self.sync.crowd = Crowd::default();
         }
         cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, true));
         if has_messages && !self.stream.is_replicated() {
@@ -482,6 +486,7 @@ impl StreamEntry {
             let is_behind = entry.stream.end_sync();
             entry.is_new = false;
             if let Some(began) = entry.sync.shared_since.take() {
+                entry.sync.crowd.ended(uncommitted(&entry.stream) > 0);
                 cx.commits.gathering.ended(began, cx.now.steady);
             }
             cx.commits.end_sync(entry.id, &mut entry.sync, is_behind);
@@ -561,6 +566,11 @@ pub(crate) fn confirm_without_sync(
         found.consumer.confirm_without_sync(last_durable(&entry.stream), cx.now);
         entry.pump_consumer(id, cx);
     }
+}
+
+/// Returns the number of a stream's messages that wait for a sync.
+fn uncommitted(stream: &Stream) -> u64 {
+    stream.last_sequence().get().saturating_sub(stream.committed_sequence().get())
 }
 
 /// Returns a stream's last durable sequence, if a crash could lose later messages.
