@@ -13,6 +13,7 @@
 //! Invariant: a change is repeated until it has been carried out in full, and a scale-down deletes
 //! a log only after the asset's own files hold the asset's state.
 
+use super::deferral::try_defer;
 use super::failures::Failures;
 use super::orphans::{self, Orphans};
 use super::replies::Reply;
@@ -33,7 +34,6 @@ use cluster_replication::facts::ClusterFacts;
 use cluster_replication::hosting::HostingContext;
 use cluster_replication::interest_barrier::literal;
 use cluster_replication::stream::emptied;
-use cluster_replication::work::reads::is_linearizable;
 use jetstream::shard::{
     AssetId, ConsumerEntry, ConsumerId, DirectoryError, Level, Shard, ShardEvent, StreamEntry,
     StreamId, StreamKey,
@@ -968,70 +968,6 @@ fn has_log(group: &Group, cx: &HostingContext<'_>) -> Result<bool, DirectoryErro
     Ok(!group.is_replicated()
         || group.storage == StorageType::Memory
         || cx.engine().files().exists(&cx.facts.log_dir(&group.name))?)
-}
-
-/// The most earlier requests that wait for one deferred consumer. Clients that retry while the
-/// stream has no quorum would otherwise add requests without end.
-const MAX_DEFERRED_REPLIES: usize = 256;
-
-/// Defers the start of an unreplicated consumer while its stream's replica cannot be read. Returns
-/// whether the change was deferred. Replicated consumers wait in
-/// `ConsumerReplica::start_delivering` instead.
-fn try_defer(
-    change: &Change,
-    origin: Origin,
-    assets: &mut Assets,
-    cx: &mut HostingContext<'_>,
-) -> bool {
-    let (Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _)) = change else {
-        return false;
-    };
-    let (stream, name) = (cx.stream, &consumer.name);
-    let mut deferred = cx.take_deferred(name);
-    if matches!(change, Change::NoConsumer(..)) || !consumer.group.has(cx.facts.own) {
-        if !deferred.is_empty() {
-            cx.remove_stored_consumer(name);
-        }
-        return false;
-    }
-
-    let Some(id) = cx.hosted() else { return false };
-    let Some(group) = assets.replicas().group_id(id) else { return false };
-    if consumer.group.is_replicated() || cx.engine().hosted_consumer(id, name).is_some() {
-        return false;
-    }
-
-    assets.replicas_mut().update_status(group, &mut cx.replication());
-    let Some(replica) = cx.engine().stream(id) else { return false };
-    // A stored consumer has already chosen its start position, so it can run without a leader
-    // unless it must read its pending messages. A stream that removes the messages that no consumer
-    // needs must know about the consumer.
-    let is_ordered = consumer.consumer.config.max_ack_pending_per_subject().is_some();
-    let can_resume =
-        (replica.replica_status().is_consistent && !is_ordered) || replica.removes_acknowledged();
-    let stored = || cx.engine().files().stored_consumer(&stream.account, &stream.stream, name);
-    let is_current = replica.replica_status().is_current;
-    if (is_current && !is_linearizable(id, cx.engine()))
-        || (can_resume && matches!(stored(), Ok(Some(_))))
-    {
-        return false;
-    }
-
-    let created = consumer.created.to_timestamp();
-    if is_current && assets.replicas_mut().may_start(group, (name, created), &mut cx.replication())
-    {
-        return false;
-    }
-    // The latest change suffices, but the clients of earlier ones wait for their replies.
-    deferred.retain(|(earlier, origin)| {
-        let is_awaited =
-            |it: &ConsumerAssignment| !it.reply.is_empty() && it.group.name == consumer.group.name;
-        *origin == Origin::Log && matches!(earlier, Change::Consumer(it, _) if is_awaited(it))
-    });
-    deferred.truncate(MAX_DEFERRED_REPLIES);
-    deferred.push((change.clone(), origin));
-    cx.defer(name, deferred);
-    true
 }
 
 /// Starts a job that syncs a stream and clears its [`ScaleDownMarker`], if the assignment requires

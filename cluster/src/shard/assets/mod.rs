@@ -7,6 +7,7 @@
 pub(crate) mod advisories;
 pub(crate) mod assignments;
 pub(crate) mod consumer_barrier;
+mod deferral;
 pub(crate) mod failures;
 pub(crate) mod info;
 pub(crate) mod lame_duck;

@@ -15,8 +15,11 @@ use cluster_raft::Raft;
 use cluster_raft::types::PeerId;
 use cluster_replication::context::ReplicationContext;
 use cluster_replication::request::RequestInfo;
-use jetstream::shard::{Announcement, AssetId, ConsumerEntry, GroupId, ReplyTo, StreamEntry};
+use jetstream::shard::{
+    Announcement, AssetId, ConsumerEntry, GroupId, ReplyTo, StreamEntry, StreamId,
+};
 use jetstream_api::config::ConsumerConfig;
+use jetstream_api::error::ApiError;
 use jetstream_api::message::Incoming;
 use jetstream_consumer::index::filters;
 use jetstream_store::limits::Limits;
@@ -102,6 +105,19 @@ impl Reply {
                 .is_some_and(|old| narrows_filters(&old.consumer.config, &new.consumer.config)),
             announcement: if old.is_some() { Announcement::Updated } else { Announcement::Created },
         })
+    }
+
+    /// Answers the request for a consumer of `stream` with an error.
+    pub(super) fn refuse(
+        &self,
+        stream: StreamId,
+        error: ApiError,
+        cx: &mut ReplicationContext<'_>,
+    ) {
+        let requested = ReplyTo::new(&cx.facts.settings.system_account, &self.subject);
+        let client = serde_json::from_slice(&self.client.encode_whole()).unwrap_or_default();
+        let request = (self.request_subject.as_str(), &RequestInfo(&client) as _);
+        cx.with_stream(stream, |it, cx| requested.refuse_consumer(it, error, request, cx));
     }
 }
 

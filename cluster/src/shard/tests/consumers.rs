@@ -164,3 +164,31 @@ fn each_of_several_identical_creations_of_an_unreplicated_consumer_gets_its_repl
         assert_eq!(pending, [3; 3], "round {round}");
     }
 }
+
+#[test]
+fn a_waiting_creation_gets_an_error_if_its_consumer_is_deleted_or_too_many_wait() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.transit().delay = std::time::Duration::from_millis(2);
+    let inbox = cluster.subscribe(0, "created");
+    for (round, requests) in [1, 1, 1, 3, 300].into_iter().enumerate() {
+        let name = format!("c{round}");
+        let config = json!({ "durable_name": name, "ack_policy": "explicit", "num_replicas": 1 });
+        let body = json!({ "stream_name": "S", "config": config }).to_string();
+        for _ in 0..requests {
+            cluster.publish(0, &format!("$JS.API.CONSUMER.CREATE.S.{name}"), "created", "", &body);
+        }
+        cluster.publish(0, &format!("$JS.API.CONSUMER.DELETE.S.{name}"), "deleted", "", "");
+        cluster.seconds(1);
+
+        let replies = cluster.take(inbox);
+        assert_eq!(replies.len(), requests, "round {round}");
+        for reply in replies {
+            let reply: serde_json::Value = serde_json::from_slice(&reply.payload).expect("JSON");
+            let code = &reply["error"]["err_code"];
+            let is_refused = code == 10012 || (code == 10008 && requests > 256);
+            assert!(reply["name"] == name || is_refused, "{reply}");
+        }
+        let info = cluster.ask(0, &format!("$JS.API.CONSUMER.INFO.S.{name}"), "");
+        assert_eq!(info.expect("a reply")["error"]["err_code"], 10014);
+    }
+}

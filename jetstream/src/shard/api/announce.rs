@@ -10,6 +10,7 @@ use crate::shard::commit::pending_replies::{PendingReplies, PendingReply, SyncTa
 use crate::shard::entry::source_consumers;
 use crate::shard::{AssetId, Host, ShardContext, StreamEntry};
 use bytes::Bytes;
+use jetstream_api::error::ApiError;
 use jetstream_api::responses::{EmptyBody, Response, Success};
 use jetstream_api::subjects::{Call, StreamCall, is_cancel_move};
 use jetstream_consumer::ConsumerInfo;
@@ -107,6 +108,28 @@ impl<'a> ReplyTo<'a> {
         let header =
             sourcing.map(|id| source_consumers::tell_history(entry, id)).unwrap_or_default();
         entry.hold(awaited, self.respond(&call, json).with_header(header), cx);
+    }
+
+    /// Answers the request for a consumer of the stream `entry` with an error.
+    pub fn refuse_consumer(
+        self,
+        entry: &StreamEntry,
+        error: ApiError,
+        (subject, requester): (&str, &dyn Requester),
+        cx: &mut ShardContext<'_>,
+    ) {
+        let call = Call::ConsumerCreate { stream: "" };
+        let kind = call.response_type();
+        let json = Response { kind, error: Some(error), body: EmptyBody {} }.to_json();
+        cx.record_response(&CompletedRequest {
+            account: entry.account.as_str(),
+            subject,
+            request: b"",
+            response: &json,
+            is_error: true,
+            requester,
+        });
+        cx.replies.hold(None, self.respond(&call, json), cx.out);
     }
 
     fn respond(self, call: &Call<'_>, json: Vec<u8>) -> PendingReply {
