@@ -75,8 +75,9 @@ const MAX_CHECKPOINT_LAG: u64 = 2;
 /// the disk available for other work. With more paths, the checkpoint syncs the whole file system,
 /// if that [is cheaper](super::Disk::has_bulk_sync).
 const MAX_SINGLE_SYNCS: usize = 1_024;
-/// Replaces [`MAX_SINGLE_SYNCS`] in a checkpoint that a client waits for.
-const MAX_AWAITED_SYNCS: usize = 64;
+/// Replaces [`MAX_SINGLE_SYNCS`] in a checkpoint that a client waits for. Single syncs run one
+/// after another, which is slow on a network volume.
+const MAX_AWAITED_SYNCS: usize = 8;
 
 /// How soon the journal needs a [`Journal::checkpoint`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

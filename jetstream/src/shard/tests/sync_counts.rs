@@ -164,6 +164,29 @@ fn a_deletion_takes_at_most_two_syncs_and_leaves_none_to_a_successor() {
     }
 }
 
+/// An erasure waits for a checkpoint, which covers every stream that has journal records.
+#[test]
+fn the_syncs_of_an_erasure_do_not_grow_with_the_other_streams() {
+    for streams in [1, 5, 20, 50] {
+        let disk = SimDisk::new(1);
+        let mut bench = Bench::on(journaled(&disk));
+        (0..streams).for_each(|n| _ = bench.create(&format!("S{n}"), ""));
+        bench.engine.files.disk().journal().expect("open").checkpoint().expect("it works");
+        (0..streams).for_each(|n| _ = bench.request(&format!("S{n}"), "x"));
+        bench.request("S0", "y");
+
+        let erase = |bench: &mut Bench| {
+            assert_eq!(bench.api("STREAM.MSG.DELETE.S0", r#"{"seq":1}"#)["success"], true);
+        };
+        let syncs = syncs_of(&mut bench, &disk, erase);
+        assert!(syncs <= 13, "{syncs} syncs beside {streams} streams");
+        let mut bench = after_power_loss(bench, &disk);
+        for n in 0..streams {
+            assert_eq!(bench.api(&format!("STREAM.INFO.S{n}"), "")["state"]["messages"], 1);
+        }
+    }
+}
+
 #[test]
 fn a_fetch_and_a_confirmed_ack_on_a_work_queue_take_one_sync() {
     let (mut bench, disk) = with_queue();
