@@ -20,10 +20,16 @@ fn fill(server: &mut TestServer, storage: &str, subjects: u64, messages: u64) {
 }
 
 fn add_consumer(server: &mut TestServer, name: &str, filter: &str, policy: &str) {
-    let config = json!({
+    let mut config = json!({
         "durable_name": name, "ack_policy": "explicit", "filter_subject": filter,
         "deliver_policy": policy, "max_ack_pending": -1, "ack_wait": 3_600_000_000_000_u64
     });
+    // Both starts are at the first message.
+    match policy {
+        "by_start_sequence" => config["opt_start_seq"] = json!(1),
+        "by_start_time" => config["opt_start_time"] = json!("1971-01-01T00:00:00Z"),
+        _ => {}
+    }
     server.consumer("S", config);
 }
 
@@ -89,7 +95,8 @@ fn a_small_purge_makes_no_consumer_recount_or_search_its_deliveries() {
         add_consumer(server, "start", "s.*.e", "all");
         add_consumer(server, "middle", "s.*.e", "all");
         add_consumer(server, "lasts", "s.*.e", "last_per_subject");
-        add_consumer(server, "new", "s.*.e", "new");
+        let others = ["new", "last", "by_start_sequence", "by_start_time"];
+        others.iter().for_each(|policy| add_consumer(server, policy, "s.*.e", policy));
         for _ in 0..SUBJECTS / 100 {
             assert_eq!(server.pull("S", "middle", 100).len(), 100);
         }
@@ -115,6 +122,10 @@ fn a_small_purge_makes_no_consumer_recount_or_search_its_deliveries() {
                 pending[at] -= removed[at];
                 let info = server.consumer_info("S", name);
                 assert_eq!(info["num_pending"], pending[at], "{storage}: {request}: {name}");
+            }
+            for (name, expected) in others[1..].iter().zip([1, pending[0], pending[0]]) {
+                let info = server.consumer_info("S", name);
+                assert_eq!(info["num_pending"], expected, "{storage}: {request}: {name}");
             }
         }
         assert_eq!(server.consumer_info("S", "middle")["num_ack_pending"], SUBJECTS - 17);
