@@ -7,9 +7,12 @@ use super::names::{IdHash, SESSIONS, SESSIONS_PREFIX};
 use data_encoding::BASE64;
 use jetstream_api::config::{ConsumerConfig, StreamConfig};
 use jetstream_api::error::{MAX_MESSAGES_PER_SUBJECT, MESSAGE_NOT_FOUND, STORE_EOF};
+use jetstream_api::headers::GET_FOLLOWING;
 use parser::compat::json_write;
+use parser::headers::VERSION_LINE;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// The JetStream error codes that MQTT handles.
@@ -54,6 +57,18 @@ pub struct Request {
     pub header: Vec<u8>,
     /// The body.
     pub body: Vec<u8>,
+}
+
+impl Request {
+    /// Returns the header to send. `info` is the header that names the requesting account, which
+    /// every call of the API needs.
+    pub(super) fn header_with<'a>(&'a self, info: &'a [u8]) -> Cow<'a, [u8]> {
+        match self.header.strip_prefix(VERSION_LINE) {
+            None => info.into(),
+            Some(_) if self.subject.starts_with('$') => self.header.as_slice().into(),
+            Some(fields) => [info.trim_ascii_end(), b"\r\n", fields].concat().into(),
+        }
+    }
 }
 
 fn json<T: Serialize>(value: &T) -> Vec<u8> {
@@ -146,6 +161,12 @@ pub(crate) fn load_next(stream: &str, subject: &str, sequence: u64) -> Request {
     }
     let body = json(&Body { seq: sequence, next_by_subj: subject });
     request("ML", format!("STREAM.MSG.GET.{stream}"), body)
+}
+
+/// Like [`load_next`], and also asks for up to `count` further matches.
+pub(crate) fn load_following(stream: &str, subject: &str, sequence: u64, count: usize) -> Request {
+    let header = format!("NATS/1.0\r\n{GET_FOLLOWING}:{count}\r\n\r\n").into();
+    Request { header, ..load_next(stream, subject, sequence) }
 }
 
 /// Deletes a message.
@@ -296,6 +317,8 @@ fn decode(text: Option<&str>) -> Vec<u8> {
 pub(crate) struct StreamState {
     /// The matching subjects, each with its message count.
     pub subjects: Option<BTreeMap<String, u64>>,
+    /// The number of messages.
+    pub messages: u64,
     /// The last sequence.
     pub last_seq: u64,
 }
@@ -326,6 +349,10 @@ pub(crate) struct ApiResponse {
     pub domain: Option<String>,
     /// The message that was asked for.
     pub message: Option<StoredMessage>,
+    /// For [`load_following`]: the further messages.
+    pub following: Vec<StoredMessage>,
+    /// For [`load_following`]: the last sequence that was examined; 0 from a Go server.
+    pub through: u64,
     /// The configuration of a stream or consumer.
     pub config: Option<serde_json::Value>,
     /// Whether a client is subscribed to the consumer's deliver subject.

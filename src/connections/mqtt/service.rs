@@ -591,14 +591,12 @@ impl Driver {
                         None => format!("{}.{number}", request.kind),
                     };
                     let reply = entry.names.replies.subject(&[parts.as_bytes()]);
-                    let subject = match request.subject.starts_with('$') {
-                        true => request.subject,
-                        false => format!("{}{}", entry.names.api, request.subject),
-                    };
-                    let header =
-                        if request.header.is_empty() { &entry.info } else { &request.header };
+                    let prefix =
+                        if request.subject.starts_with('$') { "" } else { &entry.names.api };
+                    let subject = format!("{prefix}{}", request.subject);
+                    let header = request.header_with(&entry.info);
                     let sent =
-                        publish(&mut self.context, entry, &subject, &reply, header, &request.body);
+                        publish(&mut self.context, entry, &subject, &reply, &header, &request.body);
                     if !sent {
                         entry.sessions.unheard(number, now);
                     }

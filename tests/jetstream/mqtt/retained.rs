@@ -45,6 +45,33 @@ fn an_empty_payload_removes_the_retained_message() {
 }
 
 #[test]
+fn the_retained_messages_of_a_wildcard_are_loaded_with_few_requests() {
+    let server = start("", "");
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    for (n, payload) in (0..600).map(|n| (n, "old")).chain([(7, "new"), (8, "")]) {
+        let topic = format!("{}/{n}", if n % 3 == 0 { "other" } else { "t" });
+        publisher.send(publisher.publish_packet(&topic, 1, 0, &[], payload.as_bytes()));
+    }
+    publisher.publish("other/last", 1, true, "x");
+
+    let mut late = Device::connect(&server, &Hello::clean("late"));
+    let mut observer = server.client("");
+    observer.send("SUB $JS.API.STREAM.MSG.GET.* 1\r\n");
+    observer.sync();
+    let mut got: Vec<_> =
+        late.retained("t/+").into_iter().map(|it| (it.topic, it.payload)).collect();
+    let requests = observer.sync().iter().filter(|line| line.contains("MSG.GET")).count();
+    assert!((2..10).contains(&requests), "{requests} requests");
+
+    let kept = (0..600).filter(|n| n % 3 != 0 && *n != 8);
+    let mut expected: Vec<_> =
+        kept.map(|n| (format!("t/{n}"), if n == 7 { "new" } else { "old" }.to_owned())).collect();
+    got.sort();
+    expected.sort();
+    assert_eq!(got, expected);
+}
+
+#[test]
 #[ignore = "long"]
 fn a_subscriber_receives_thousands_of_retained_messages_exactly_once() {
     let server = start("", "");

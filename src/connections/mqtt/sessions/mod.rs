@@ -21,6 +21,7 @@ mod groups;
 mod lost_wills;
 mod migration;
 mod retained;
+mod retained_scan;
 mod retirement;
 mod roll_call;
 mod streams;

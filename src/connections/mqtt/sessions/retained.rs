@@ -1,13 +1,15 @@
 //! Loading the retained messages for new subscriptions.
 //!
 //! Each subscription queries JetStream, which has the latest state across servers and restarts. A
-//! literal filter takes one request; a wildcard filter first lists the matching subjects. Messages
-//! go to the connection in batches, as fast as the connection accepts them.
+//! literal filter takes one request; a wildcard filter first lists the matching subjects, and then
+//! [scans](Scan) for them or loads each. Messages go to the connection in batches, as fast as the
+//! connection accepts them.
 //!
 //! Invariant: a request that gets no response is repeated once the stream answers again. If the
 //! stream stays unavailable, the connection closes.
 
 use super::context::{Purpose, SessionContext};
+use super::retained_scan::Scan;
 use super::{ApiResponse, Failure};
 use crate::mqtt::api::{self, Request, code};
 use crate::mqtt::message;
@@ -60,9 +62,17 @@ struct Lookup {
     /// The index of the filter.
     at: usize,
     subject: String,
-    /// The offset in the list of the matching subjects; `None` to load the message of `subject`.
-    offset: Option<u64>,
+    step: Step,
     attempts: u8,
+}
+
+enum Step {
+    /// Lists the matching subjects from this offset.
+    List(u64),
+    /// Loads the next messages of the listed subjects.
+    Scan(Box<Scan>),
+    /// Loads the message of one subject.
+    Load,
 }
 
 /// The next step while the stream is unavailable.
@@ -144,14 +154,16 @@ impl RetainedMessages {
                 continue;
             }
             for stored in stored_filters(filter) {
-                let offset = subject_has_wildcard(stored.as_bytes()).then_some(0);
-                self.queue(Lookup { at, subject: stored, offset, attempts: 0 });
+                let is_literal = !subject_has_wildcard(stored.as_bytes());
+                let step = if is_literal { Step::Load } else { Step::List(0) };
+                self.queue(Lookup { at, subject: stored, step, attempts: 0 });
             }
         }
     }
 
     fn queue(&mut self, lookup: Lookup) {
-        let queue = if lookup.offset.is_some() { &mut self.lists } else { &mut self.subjects };
+        let is_list = matches!(lookup.step, Step::List(_));
+        let queue = if is_list { &mut self.lists } else { &mut self.subjects };
         queue.push_back(lookup);
     }
 
@@ -170,9 +182,10 @@ impl RetainedMessages {
             None if open >= MAX_OPEN_FOR_LIST => return None,
             None => self.lists.pop_front()?,
         };
-        let request = match lookup.offset {
-            Some(offset) => api::stream_subjects(RETAINED, &lookup.subject, offset),
-            None => api::load_last(RETAINED, &lookup.subject),
+        let request = match &lookup.step {
+            Step::List(offset) => api::stream_subjects(RETAINED, &lookup.subject, *offset),
+            Step::Scan(scan) => scan.request(&lookup.subject),
+            Step::Load => api::load_last(RETAINED, &lookup.subject),
         };
         self.last_number += 1;
         self.requested.insert(self.last_number, lookup);
@@ -208,10 +221,22 @@ impl RetainedMessages {
         response: Result<ApiResponse, Failure>,
         context: &mut SessionContext,
     ) -> Option<String> {
-        let lookup = self.requested.remove(&number)?;
-        match (response, lookup.offset) {
-            (Ok(response), Some(offset)) => self.listed(lookup, offset, response),
-            (Ok(response), None) => return self.loaded(lookup.at, &response.message?, context),
+        let mut lookup = self.requested.remove(&number)?;
+        match (response, &mut lookup.step) {
+            (Ok(response), &mut Step::List(offset)) => self.listed(lookup, offset, response),
+            (Ok(response), Step::Load) => {
+                return self.loaded(lookup.at, &response.message?, context);
+            }
+            (response, Step::Scan(scan)) => {
+                let (messages, goes_on) = response.map(|it| scan.found(it)).unwrap_or_default();
+                let at = lookup.at;
+                match lookup.step {
+                    Step::Scan(scan) if !goes_on => self.load_each(at, scan.into_rest()),
+                    _ => self.queue(lookup),
+                }
+                let warnings = messages.iter().map(|it| self.loaded(at, it, context));
+                return warnings.fold(None, Option::or);
+            }
             (Err(failure), _) if failure.is(code::NO_MESSAGE) => {}
             (Err(failure), _) if failure.is_outage() && lookup.attempts + 1 < MAX_ATTEMPTS => {
                 self.outage.get_or_insert(Outage { since: context.now, probe_at: None });
@@ -228,13 +253,22 @@ impl RetainedMessages {
     /// Handles a page of the subjects that match a filter.
     fn listed(&mut self, list: Lookup, offset: u64, response: ApiResponse) {
         let at = list.at;
-        let subjects = response.state.and_then(|state| state.subjects).unwrap_or_default();
+        let mut state = response.state.unwrap_or_default();
+        if let Some(scan) = Scan::take_from(&mut state, response.total) {
+            return self.queue(Lookup { step: Step::Scan(scan.into()), attempts: 0, ..list });
+        }
+
+        let subjects = state.subjects.unwrap_or_default();
         let next = offset + subjects.len() as u64;
         if next < response.total && !subjects.is_empty() {
-            self.queue(Lookup { offset: Some(next), attempts: 0, ..list });
+            self.queue(Lookup { step: Step::List(next), attempts: 0, ..list });
         }
-        let load = |subject| Lookup { at, subject, offset: None, attempts: 0 };
-        self.subjects.extend(subjects.into_keys().map(load));
+        self.load_each(at, subjects.into_keys());
+    }
+
+    fn load_each(&mut self, at: usize, subjects: impl Iterator<Item = String>) {
+        let load = |subject| Lookup { at, subject, step: Step::Load, attempts: 0 };
+        self.subjects.extend(subjects.map(load));
     }
 
     /// Handles a loaded message. Returns a warning to log if the message cannot be used.
