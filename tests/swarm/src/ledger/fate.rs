@@ -239,6 +239,11 @@ impl<'a> Judge<'a> {
         {
             // Only a mirror that reports an error for its origin may have stopped.
             Some("the mirror may have stopped")
+        } else if self.ledger.has_go_peer
+            && self.ledger.has_rewound(origin)
+            && stream.configs.ever(|rules| rules.is_mirror)
+        {
+            Some("a group with a Go member tells its mirrors nothing of reused sequences")
         } else {
             None
         }
@@ -277,6 +282,12 @@ impl<'a> Judge<'a> {
             Some(Entry::Refused) => return Arrival::Never("its publisher was refused"),
             Some(Entry::Absent) if is_copy || !stream.doubts.is_empty() => {
                 return Arrival::Maybe("it may return");
+            }
+            // The expiry may have no record on a failing disk, and an update may end `max_age`.
+            Some(Entry::Absent)
+                if stream.may_undo_removals() && stream.lifetime.events.contains("read error") =>
+            {
+                return Arrival::Maybe("its removal may not have been written");
             }
             Some(Entry::Absent) => return Arrival::Never("it was absent at the last check"),
             Some(Entry::Stored { sequence, since, until }) => {

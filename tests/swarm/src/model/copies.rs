@@ -81,6 +81,7 @@ impl Model {
         for (name, stream) in &mut self.streams {
             let own = links.iter().filter(|(_, link)| link.name == *name);
             stream.readers = own.map(|(_, link)| link.filter.clone()).collect();
+            stream.has_had_reader |= !stream.readers.is_empty();
         }
 
         // A copy of a copy needs a further round.

@@ -115,6 +115,9 @@ pub(crate) struct Stream {
     pub(super) may_skip_to: u64,
     /// The filter of each copy of this stream.
     pub readers: Vec<String>,
+    /// Whether the stream has ever had a copy. The consumer of a former copy stays until it is
+    /// inactive.
+    pub(super) has_had_reader: bool,
     /// What the current request has removed.
     pub(super) removed: Vec<(u64, Rc<Body>)>,
     /// See [`Model::displaced`](super::Model::displaced).
@@ -138,6 +141,7 @@ impl Stream {
             unwanted: Vec::new(),
             may_skip_to: 0,
             readers: Vec::new(),
+            has_had_reader: false,
             removed: Vec::new(),
             displaced: 0,
         }
@@ -619,7 +623,7 @@ impl Stream {
     pub(super) fn update(&mut self, config: &Value, when: Window) -> Predicted {
         let (former, rules) = (&self.rules, StreamRules::new(config));
         if rules.limits.retention != former.limits.retention {
-            unpredictable_if(!self.readers.is_empty(), "a copy replaces its consumer")?;
+            unpredictable_if(self.has_had_reader, "a copy replaces its consumer")?;
             let is_unclear = |it: &Consumer| it.has_own_storage() || it.has_unknown_exhausted;
             unpredictable_if(self.consumers.values().any(is_unclear), "a consumer may not fit")?;
         }
