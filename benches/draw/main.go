@@ -25,7 +25,7 @@ var (
 	duration          = flag.Duration("duration", 700*time.Millisecond, "how long each server runs a workload, unless the stored messages are used up earlier")
 	only              = flag.String("only", "", "run only the workloads whose description matches this regular expression")
 	namedDurabilities = flag.String("durability", "synced,interval", "the settings for named workloads: synced, interval or defaults, with commas")
-	page              = flag.String("write", "", "replace the section of the draw in this page, usually benches/RESULTS.md")
+	page              = flag.String("write", "", "replace the section of the draw in this page, usually benches/RESULTS.md, and write draw.csv beside it")
 	build             = flag.String("build", "", "how that section names this server's build; the default is the output of --version")
 )
 

@@ -1,11 +1,14 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	_ "embed"
+	"encoding/csv"
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"runtime"
 	"slices"
 	"strconv"
@@ -52,7 +55,7 @@ func (r result) line() string {
 	return fmt.Sprintf(format, r.id, r.timeRatio(), r.cpuRatio(), r.workload, costs, r.ours.operations, r.other.operations)
 }
 
-// report repeats the worst workloads, and prints the section of RESULTS.md. With --write, it also updates the page.
+// report repeats the worst workloads, and prints the section of RESULTS.md. With --write, it also updates the page and draw.csv.
 func report(results []result, other string) error {
 	measured := slices.DeleteFunc(slices.Clone(results), result.hasFailed)
 	slices.SortFunc(measured, func(a, b result) int { return cmp.Compare(b.worstRatio(), a.worstRatio()) })
@@ -71,7 +74,27 @@ func report(results []result, other string) error {
 	if *page == "" {
 		return nil
 	}
+	if err := writeTable(filepath.Join(filepath.Dir(*page), "draw.csv"), measured); err != nil {
+		return err
+	}
 	return replaceSection(*page, section.String())
+}
+
+// writeTable writes one row for each workload as CSV.
+func writeTable(path string, measured []result) error {
+	rows := [][]string{{"number", "workload", "time", "cpu", "our_micros", "other_micros", "our_cpu_micros", "other_cpu_micros"}}
+	for _, r := range measured {
+		row := []string{r.id, fmt.Sprint(r.workload)}
+		for _, figure := range []float64{r.timeRatio(), r.cpuRatio(), r.ours.micros, r.other.micros, r.ours.cpuMicros, r.other.cpuMicros} {
+			row = append(row, rounded(figure))
+		}
+		rows = append(rows, row)
+	}
+	var text bytes.Buffer
+	if err := csv.NewWriter(&text).WriteAll(rows); err != nil {
+		return err
+	}
+	return os.WriteFile(path, text.Bytes(), 0o644)
 }
 
 func worstRows(worst []result, other string) (rows []string) {
