@@ -76,7 +76,10 @@ export class Session {
 
   /** A call of the JetStream API, such as `api("STREAM.INFO", ["ORDERS"])`. */
   async api<T>(call: string, names: string[] = [], body?: object): Promise<T> {
-    return this.ask(["$JS.API", call, ...names.map(token)].join("."), body);
+    const draft = jsonDraft(["$JS.API", call, ...names.map(token)].join("."), body);
+    if (/\.(INFO|LIST)$/.test(call)) draft.headers.push(["Nats-Measures", "true"]);
+    const [reply] = await this.requests.send(draft);
+    return readReply(reply);
   }
 
   /** Publishes to a stream, and returns its acknowledgement. */

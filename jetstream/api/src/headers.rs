@@ -96,6 +96,9 @@ pub const RESPONSE_TYPE: &str = "Nats-Response-Type";
 /// In a message get: how many further messages the reply may have. The Go server ignores this
 /// header.
 pub const GET_FOLLOWING: &str = "Nats-Get-Following";
+/// With `true`, an info or a list also has the lag, the missed messages and the disk use. Other
+/// requests get none of these fields, because some clients refuse a field that they do not know.
+pub const MEASURES: &str = "Nats-Measures";
 
 /// The complete header with which a stream's leader ends the consumer of a mirror or source when
 /// the leader steps down. The Go server treats the header as a heartbeat without information.
@@ -103,14 +106,20 @@ pub const ORIGIN_STEPS_DOWN: &str = "NATS/1.0 100 Leadership Change\r\n\r\n";
 
 /// The only fields of a client's request that enter the system account. Servers there act on other
 /// fields, such as a trace destination, with the rights of that account.
-pub const RELAYED_TO_SYSTEM: [&str; 6] = [
+pub const RELAYED_TO_SYSTEM: [&str; 7] = [
     REQUIRED_API_LEVEL,
     STREAM_IDENTITY,
     RESPONSE_TYPE,
     GET_FOLLOWING,
+    MEASURES,
     BACKUP_AFTER,
     "Accept-Encoding",
 ];
+
+/// Whether a request with this header asks for [`MEASURES`].
+pub fn asks_for_measures(header: &[u8]) -> bool {
+    value(header, MEASURES) == Some(b"true")
+}
 
 /// The value of the first field called `name`, without leading spaces; `None` without the field.
 pub fn value<'a>(header: &'a [u8], name: &str) -> Option<&'a [u8]> {

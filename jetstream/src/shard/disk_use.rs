@@ -70,7 +70,7 @@ pub fn measure_disk_use<Logs: Iterator<Item = PathBuf> + Send + 'static>(
 
     let disk = shard.files.disk().clone();
     let measure = move || -> Vec<(StreamId, Option<FileTotals>)> {
-        // After an error the size is unknown. The stream reports a failing disk itshard.
+        // After an error the size is unknown. The stream reports a failing disk itself.
         let totals = |dirs| FileTotals::below(&*disk, dirs).ok();
         due.into_iter().map(|(id, dirs)| (id, totals(dirs.collect()))).collect()
     };
@@ -96,7 +96,7 @@ mod tests {
         let id = server.engine.hosted("$G", stream).expect("a stream");
         super::measure_disk_use(&mut server.engine, &[id], |_| std::iter::empty(), server.now);
         server.seconds(10);
-        server.info(stream)["disk_bytes"].as_u64()
+        server.measured(&format!("STREAM.INFO.{stream}"))["disk_bytes"].as_u64()
     }
 
     #[test]

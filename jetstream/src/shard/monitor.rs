@@ -465,7 +465,7 @@ impl StreamDetail {
         wanted: &DetailOptions,
         cx: &mut ShardContext<'_>,
     ) -> StreamDetail {
-        let info = entry.listed_stream(cx);
+        let info = entry.listed_stream(true, cx);
         let name = entry.name.clone();
         // Show only this server's consumers. In a cluster, `info` counts the consumers of all
         // servers.
@@ -477,7 +477,7 @@ impl StreamDetail {
         for &consumer in consumers {
             let is_direct =
                 entry.consumers.get(consumer).is_some_and(|c| c.consumer.config().direct);
-            let Some(mut info) = entry.consumer_info(consumer, false, cx) else { continue };
+            let Some(mut info) = entry.listed_consumer(consumer, true, cx) else { continue };
             if !wanted.config {
                 info.config = None;
             }

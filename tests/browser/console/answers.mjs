@@ -1,4 +1,5 @@
 // The answers to an operator's questions, and the settings and states that only this server has.
+import { headers } from "@nats-io/nats-core";
 import assert from "node:assert/strict";
 import { readFileSync, writeFileSync } from "node:fs";
 import { reservePorts } from "../support.mjs";
@@ -42,7 +43,9 @@ export default {
     await user.submit("Accept", "SHORT");
     await user.sees(/^$/, ".notice");
     assert.ok((await app.api("STREAM.INFO.SHORT")).config.metadata.loss_accepted);
-    assert.equal((await app.api("CONSUMER.INFO.SHORT.late")).num_missed, 7);
+    const measures = headers();
+    measures.set("Nats-Measures", "true");
+    assert.equal((await app.api("CONSUMER.INFO.SHORT.late", "", { headers: measures })).num_missed, 7);
     await app.api("STREAM.DELETE.SHORT");
   },
 

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 /// Headers that the server interprets on any message, API requests included.
 const REQUEST_HEADERS: &str = "Nats-Request-Info Nats-Required-Api-Level Nats-Trace-Dest \
     Nats-Trace-Only Nats-Trace-Hop Nats-Trace-Origin-Account Accept-Encoding traceparent \
-    Uber-Trace-Id X-B3-Sampled Nats-Pin-Id Nats-Stream-Identity Nats-Response-Type";
+    Uber-Trace-Id X-B3-Sampled Nats-Pin-Id Nats-Stream-Identity Nats-Response-Type Nats-Measures";
 const STREAM_HEADERS: &str = "Nats-Msg-Id Nats-Expected-Stream Nats-Expected-Last-Msg-Id \
     Nats-Expected-Last-Sequence Nats-Expected-Last-Subject-Sequence \
     Nats-Expected-Last-Subject-Sequence-Subject Nats-Rollup Nats-TTL Nats-Marker-Reason \

@@ -11,6 +11,9 @@ use jetstream_api::gojson;
 use jetstream_api::message::Incoming;
 use serde_json::Value;
 
+/// The payload of a request for an info with [measures](jetstream_api::headers::MEASURES).
+pub(crate) const WITH_MEASURES: &[u8] = br#"{"measures":true}"#;
+
 /// Answers the meta leader's request for an asset's info, which the meta leader needs for a list.
 pub(crate) fn info_requested(
     subject: &str,
@@ -31,7 +34,7 @@ pub(crate) fn info_requested(
             let report = serde_json::json!({ "peer": cx.facts.own.to_string(), "state": state });
             cx.local().send_response(&message.reply, report.to_string().as_bytes());
         }
-    } else if let Some(mut json) = info_of(&asset, assets, cx) {
+    } else if let Some(mut json) = info_of(&asset, message.payload == WITH_MEASURES, assets, cx) {
         if message.payload == remote_consumers::REQUEST {
             json = with_backup_fields(&json, &asset, cx).unwrap_or(json);
         }
@@ -41,7 +44,12 @@ pub(crate) fn info_requested(
 
 /// Returns the info of an asset if this server leads the asset, or has a replica of a stream
 /// without a leader.
-fn info_of(asset: &Asset, assets: &Assets, cx: &mut ReplicationContext<'_>) -> Option<Vec<u8>> {
+fn info_of(
+    asset: &Asset,
+    measures: bool,
+    assets: &Assets,
+    cx: &mut ReplicationContext<'_>,
+) -> Option<Vec<u8>> {
     let stands_in = asset.consumer.is_none() && assets.is_leaderless_member(asset, cx);
     if !assets.serves_reads(asset, cx) && !stands_in {
         return None;
@@ -49,10 +57,13 @@ fn info_of(asset: &Asset, assets: &Assets, cx: &mut ReplicationContext<'_>) -> O
     show_asset(asset, None, assets, cx);
     let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
     match &asset.consumer {
-        None => gojson::to_vec(&cx.with_stream(stream, |it, cx| it.listed_stream(cx))?).ok(),
+        None => {
+            gojson::to_vec(&cx.with_stream(stream, |it, cx| it.listed_stream(measures, cx))?).ok()
+        }
         Some(name) => {
             let id = cx.engine.hosted_consumer(stream, name)?;
-            gojson::to_vec(&cx.with_stream(id, |it, cx| it.consumer_info(id, false, cx))??).ok()
+            gojson::to_vec(&cx.with_stream(id, |it, cx| it.listed_consumer(id, measures, cx))??)
+                .ok()
         }
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! Invariant: each list request is answered exactly once, at the latest after the timeout.
 
+use super::asset_infos::WITH_MEASURES;
 use crate::meta::convergence::Asset;
 use crate::meta::convergence::asset;
 use crate::shard::assets::info::peer_info;
@@ -17,6 +18,7 @@ use cluster_replication::request::PendingRequest;
 use cluster_replication::request::Request;
 use jetstream::shard::Level;
 use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::headers;
 use jetstream_api::message::Incoming;
 use jetstream_api::requests::PageRequest;
 use jetstream_api::responses::{
@@ -165,6 +167,7 @@ impl Lists {
         };
         let part = part.get(..page.limit).unwrap_or(part);
 
+        let measures = headers::asks_for_measures(&request.message.header);
         let (id, inbox) = self.inbox.next();
         let mut list = PendingList {
             request: PendingRequest::new(request),
@@ -200,7 +203,11 @@ impl Lists {
                     None => format!("$JSC.SI.{account}.{stream}"),
                     Some(name) => format!("$JSC.CI.{account}.{stream}.{name}"),
                 };
-                cx.local().send_request(&subject, &inbox, b"");
+                cx.local().send_request(
+                    &subject,
+                    &inbox,
+                    if measures { WITH_MEASURES } else { b"" },
+                );
             }
             list.found.insert(name.clone(), known);
         }

@@ -7,6 +7,7 @@
 //! Invariant: each evacuated server has one inquiry at a time, which ends after [`TIMEOUT`].
 
 use crate::meta::assignment::StreamAssignment;
+use crate::shard::api::asset_infos::WITH_MEASURES;
 use crate::shard::meta::context::LeaderContext;
 use cluster_raft::types::PeerId;
 use cluster_replication::context::LocalContext;
@@ -88,7 +89,11 @@ impl EvacuationRoom {
 
         self.sent += 1;
         let reply = format!("{inbox}{REPLY_TOKEN}.{}", self.sent);
-        cx.send_request(&format!("$JSC.SI.{}.{}", stream.account(), stream.name()), &reply, b"");
+        cx.send_request(
+            &format!("$JSC.SI.{}.{}", stream.account(), stream.name()),
+            &reply,
+            WITH_MEASURES,
+        );
         let group = stream.group.name.clone();
         self.inquiries.insert(from, Inquiry { group, reply, asked_at: cx.time, bytes: None });
         Poll::Pending

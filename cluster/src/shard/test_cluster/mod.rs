@@ -1392,9 +1392,20 @@ impl TestCluster {
     /// Sends a request as a client of `server`. Returns the reply, if it arrives within five
     /// seconds.
     pub(crate) fn ask(&mut self, server: usize, subject: &str, body: &str) -> Option<Value> {
+        self.ask_with(server, subject, "", body)
+    }
+
+    /// Like [`TestCluster::ask`], with a header.
+    pub(crate) fn ask_with(
+        &mut self,
+        server: usize,
+        subject: &str,
+        header: &str,
+        body: &str,
+    ) -> Option<Value> {
         let inbox = format!("_INBOX.{}", self.clients + 1);
         let client = self.subscribe(server, &inbox);
-        self.publish(server, subject, &inbox, "", body);
+        self.publish(server, subject, &inbox, header, body);
         for _ in 0..500 {
             self.run_for(Duration::from_millis(10));
             if let Some(response) = self.take(client).into_iter().next() {

@@ -95,15 +95,21 @@ pub(super) fn stream_list(
     page: PageRequest,
     exchange: &mut Exchange,
 ) -> HandlerResult {
+    let shown = InfoOptions::LISTED.measured(request.asks_for_measures());
     gather_names(request, page.subject, exchange, move |shard, pending, all, _, _| {
         let named = all.into_iter().map(|(name, it)| (name.clone(), it.map(|_| name)));
         let page = MixedPage::of(named.collect(), page.offset, LIST_LIMIT);
-        list_page(pending, page, &mut shard.exchange);
+        list_page(pending, page, shown, &mut shard.exchange);
     })
 }
 
 /// Gathers the infos of a page. A stream that was deleted since its name was gathered is left out.
-fn list_page(pending: PendingRequest, page: MixedPage<String>, exchange: &mut Exchange) {
+fn list_page(
+    pending: PendingRequest,
+    page: MixedPage<String>,
+    shown: InfoOptions,
+    exchange: &mut Exchange,
+) {
     let MixedPage { mut page, online, missing, offline } = page;
     let account = pending.account().to_owned();
     let bytes = pending.bytes() + online.iter().map(|name| name.len() + 24).sum::<usize>();
@@ -111,7 +117,7 @@ fn list_page(pending: PendingRequest, page: MixedPage<String>, exchange: &mut Ex
     let infos = move |shard: &mut Shard, now, out: &mut dyn Host| {
         let info = |name: &String| {
             let id = shard.hosted(&account, name)?;
-            shard.with_stream(id, now, out, |entry, cx| entry.stream_info(InfoOptions::LISTED, cx))
+            shard.with_stream(id, now, out, |entry, cx| entry.stream_info(shown, cx))
         };
         online.iter().filter_map(info).collect::<Vec<_>>()
     };

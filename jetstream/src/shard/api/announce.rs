@@ -65,7 +65,9 @@ impl<'a> ReplyTo<'a> {
                 (call, refusal.to_json(), SyncTarget::Consumer(id))
             }
             AssetId::Consumer(id) => {
-                let Some(mut info) = entry.consumer_info(id, true, cx) else { return };
+                let Some(mut info) = entry.consumer_info(id, InfoOptions::REQUESTED, cx) else {
+                    return;
+                };
                 // A replicated consumer has already begun to deliver. Clients expect the
                 // `num_pending` from before the first delivery.
                 let unsent = entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut());

@@ -3,6 +3,7 @@
 //! Invariant: the reply to a change of a durable consumer waits until the change is durable, and a
 //! refused creation leaves no files.
 
+use super::info::InfoOptions;
 use super::request::{ApiResult, HandlerResult, Request};
 use crate::shard::assets::consumer_builder::ConsumerBuilder;
 use crate::shard::assets::offline::{AssetList, MixedPage};
@@ -90,7 +91,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
                     cx,
                     move |entry, request, counted, cx| {
                         entry.update_consumer(id, config, requested.action, counted, cx)?;
-                        let info = entry.consumer_info(id, true, cx);
+                        let info = entry.consumer_info(id, InfoOptions::REQUESTED, cx);
                         let header = origin_header(entry, id, &requested.config);
                         changed(request, info, SyncTarget::Consumer(id), header)
                     },
@@ -153,13 +154,22 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             let id = entry.add_consumer(made, Handover::None, cx);
             source_consumers::tell_epoch(entry, id);
             let header = origin_header(entry, id, &requested.config);
-            changed(request, entry.consumer_info(id, true, cx), SyncTarget::Creation(id), header)
+            changed(
+                request,
+                entry.consumer_info(id, InfoOptions::REQUESTED, cx),
+                SyncTarget::Creation(id),
+                header,
+            )
         })
     }
 
     pub(super) fn info(self) -> HandlerResult {
         let ConsumerApi { entry, request, cx } = self;
-        let info = entry.consumer_info(named(entry, request)?, true, cx);
+        let info = entry.consumer_info(
+            named(entry, request)?,
+            InfoOptions::REQUESTED.measured(request.asks_for_measures()),
+            cx,
+        );
         Ok(Some(request.response(info.ok_or(ErrorKind::ConsumerNotFound)?)))
     }
 
@@ -255,7 +265,9 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             MixedPage::of(listed(entry), page.offset, LIST_LIMIT);
         page.fit(online.iter().filter_map(|id| Some(entry.consumers.get(*id)?.consumer.config())));
         online.truncate(page.limit);
-        let infos = online.into_iter().filter_map(|id| entry.consumer_info(id, false, cx));
+        let infos = online
+            .into_iter()
+            .filter_map(|id| entry.listed_consumer(id, request.asks_for_measures(), cx));
         let assets = BTreeMap::from([("consumers", infos.collect())]);
         Ok(Some(request.response(List { page, assets, missing, offline })))
     }

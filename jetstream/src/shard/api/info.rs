@@ -17,17 +17,20 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct InfoOptions {
     /// The version metadata that only responses carry.
-    versions: bool,
+    pub(crate) versions: bool,
     /// The domain.
     domain: bool,
     /// The `cluster` object.
     cluster: bool,
     /// The info answers a create request.
     did_create: bool,
+    /// The fields of [`jetstream_api::headers::MEASURES`].
+    pub(crate) measures: bool,
 }
 
 impl InfoOptions {
-    const BARE: Self = Self { versions: false, domain: false, cluster: false, did_create: false };
+    const BARE: Self =
+        Self { versions: false, domain: false, cluster: false, did_create: false, measures: false };
     pub(crate) const RESTORED: Self = Self { versions: true, ..Self::BARE };
     pub(crate) const CREATED: Self = Self { did_create: true, ..Self::RESTORED };
     pub(crate) const UPDATED: Self = Self { domain: true, ..Self::RESTORED };
@@ -39,6 +42,11 @@ impl InfoOptions {
     /// Returns the options for a cluster's reply to a creation or an update.
     pub(crate) fn announced(did_create: bool) -> Self {
         Self { cluster: true, did_create, ..Self::RESTORED }
+    }
+
+    /// Returns these options with or without the measures.
+    pub(crate) fn measured(self, measures: bool) -> Self {
+        Self { measures, ..self }
     }
 
     /// Returns a stream's info with its state. `consumers` is the number of the stream's consumers
@@ -83,7 +91,7 @@ impl InfoOptions {
             mirror_stopped: stream.is_stopped_mirror(),
             sources: stream.sources_info(cx.now),
             alternates,
-            disk_bytes: stream.disk_bytes(),
+            disk_bytes: stream.disk_bytes().filter(|_| self.measures),
             remote: stream.remote(),
             ts: cx.now.wall,
             did_create: self.did_create,

@@ -147,6 +147,11 @@ impl<'a> Request<'a> {
         call.response_type()
     }
 
+    /// See [`headers::MEASURES`].
+    pub(crate) fn asks_for_measures(&self) -> bool {
+        headers::asks_for_measures(self.header)
+    }
+
     /// A successful reply.
     pub(crate) fn response(&self, body: impl Serialize) -> ApiResponse {
         ApiResponse::new(Response { kind: self.response_type(), error: None, body }.to_json())

@@ -64,7 +64,8 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
 
     pub(super) fn info(self, requested: StreamInfoRequest) -> HandlerResult {
         let StreamApi { entry, request, cx } = self;
-        let mut info = entry.stream_info(InfoOptions::REQUESTED, cx);
+        let mut info =
+            entry.stream_info(InfoOptions::REQUESTED.measured(request.asks_for_measures()), cx);
         let kind = request.response_type();
         let response = move |page, info| {
             let body = PagedStreamInfo { page, info: Some(info) };

@@ -8,6 +8,7 @@
 
 use super::retention::Release;
 use super::store_jobs::Cost;
+use crate::shard::api::info::InfoOptions;
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::scheduler::job::JobClass;
@@ -436,7 +437,8 @@ impl StreamEntry {
         self.end_requests(id, requests, &pin_fields, cx);
         if leads {
             self.consumers.record_refiltered(id);
-            let first_info = if is_new { self.consumer_info(id, true, cx) } else { None };
+            let first_info =
+                if is_new { self.consumer_info(id, InfoOptions::REQUESTED, cx) } else { None };
             if let Some(unsent) = self.consumers.get_mut(id).and_then(|entry| entry.unsent.as_mut())
             {
                 unsent.first_info = first_info.map(Box::new);

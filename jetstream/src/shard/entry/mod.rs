@@ -171,15 +171,29 @@ impl StreamEntry {
     }
 
     /// The stream's info, as a cluster's lists and monitoring show it.
-    pub fn listed_stream(&self, cx: &ShardContext<'_>) -> StreamInfo<StreamSourceInfo> {
-        self.stream_info(InfoOptions::REPORTED, cx)
+    pub fn listed_stream(
+        &self,
+        measures: bool,
+        cx: &ShardContext<'_>,
+    ) -> StreamInfo<StreamSourceInfo> {
+        self.stream_info(InfoOptions::REPORTED.measured(measures), cx)
     }
 
-    /// Returns a consumer's info. With `versions`, it includes the version metadata of responses.
-    pub fn consumer_info(
+    /// A consumer's info, as lists and monitoring show it.
+    pub fn listed_consumer(
         &mut self,
         id: ConsumerId,
-        versions: bool,
+        measures: bool,
+        cx: &mut ShardContext<'_>,
+    ) -> Option<ConsumerInfo> {
+        self.consumer_info(id, InfoOptions::REPORTED.measured(measures), cx)
+    }
+
+    /// Returns a consumer's info.
+    pub(crate) fn consumer_info(
+        &mut self,
+        id: ConsumerId,
+        shown: InfoOptions,
         cx: &mut ShardContext<'_>,
     ) -> Option<ConsumerInfo> {
         let mut info = self.with_consumer(id, cx, |entry, turn| entry.consumer.info(turn))?;
@@ -187,7 +201,12 @@ impl StreamEntry {
             slow_read::arm_after_reads(self, cx);
         }
         info.cluster = self.consumers.get(id).and_then(|entry| entry.cluster.clone());
-        if versions && let Some(config) = &mut info.config {
+        if !shown.measures {
+            (info.lag_seconds, info.num_missed, info.last_missed) = (None, 0, None);
+        }
+        if shown.versions
+            && let Some(config) = &mut info.config
+        {
             level::add_dynamic(&mut config.metadata);
         }
         Some(info)

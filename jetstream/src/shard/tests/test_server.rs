@@ -610,6 +610,11 @@ impl TestServer {
         serde_json::from_str(&responses.remove(0).body).expect("JSON")
     }
 
+    /// Sends a request without a body that asks for the lag, the missed messages and the disk use.
+    pub(crate) fn measured(&mut self, call: &str) -> Value {
+        self.publish_with(&format!("$JS.API.{call}"), &[("Nats-Measures", "true")], "")
+    }
+
     pub(crate) fn api(&mut self, call: &str, body: impl ToString) -> Value {
         self.api_in("$G", call, body)
     }
@@ -670,7 +675,7 @@ impl TestServer {
     }
 
     pub(crate) fn consumer_info(&mut self, stream: &str, name: &str) -> Value {
-        let info = self.api(&format!("CONSUMER.INFO.{stream}.{name}"), "");
+        let info = self.measured(&format!("CONSUMER.INFO.{stream}.{name}"));
         assert!(info["error"].is_null(), "{info}");
         info
     }

@@ -82,7 +82,7 @@ fn run(seed: u64, read_consistency: &str) {
         let (first, info) = loop {
             let before = first_of(&mut cluster);
             cluster.run_for(Duration::from_millis(50));
-            let info = cluster.info("S.c");
+            let info = measured(&mut cluster, "CONSUMER.INFO.S.c");
             if before == first_of(&mut cluster) {
                 break (before.expect("a sequence"), info);
             }
@@ -114,6 +114,24 @@ fn a_deletion_is_not_missed_and_a_new_leader_reports_what_was() {
     cluster.call_ok("STREAM.PURGE.S", json!({"keep": 1}));
     let follower = cluster.follower("S.c");
     cluster.make_leader("S.c", follower);
-    assert_eq!(cluster.info("S.c")["num_missed"], 2);
+    assert_eq!(measured(&mut cluster, "CONSUMER.INFO.S.c")["num_missed"], 2);
     assert_eq!(cluster.findings(follower), [Kind::MessagesMissed]);
+}
+
+/// Sends a request with the header that asks for the lag, the missed messages and the disk use.
+fn measured(cluster: &mut TestCluster, call: &str) -> Value {
+    let header = "NATS/1.0\r\nNats-Measures: true\r\n\r\n";
+    cluster.ask_with(cluster.any(), &format!("$JS.API.{call}"), header, "").expect("a reply")
+}
+
+#[test]
+fn only_a_request_with_the_header_gets_the_measures() {
+    let mut cluster = TestCluster::with_stream(json!({ "max_msgs": 1 }));
+    cluster.add_consumer(json!({}));
+    cluster.fill(0..2);
+    cluster.seconds(30);
+    for (call, field) in [("CONSUMER.INFO.S.c", "num_missed"), ("CONSUMER.LIST.S", "lag_seconds")] {
+        assert!(measured(&mut cluster, call).to_string().contains(field), "{call}");
+        assert!(!cluster.api(0, call, "").to_string().contains(field), "{call}");
+    }
 }

@@ -141,9 +141,54 @@ fn a_backup_has_the_latest_count() {
     let (_, archive) = bench.snapshot("S", "");
     let mut other = Bench::new();
     other.restore("S", r#"{"config":{"name":"S","max_msgs":1}}"#, &archive);
-    assert_eq!(other.api("CONSUMER.INFO.S.c", "")["num_missed"], 4);
+    let missed = |bench: &mut Bench| {
+        let header = "NATS/1.0\r\nNats-Measures: true\r\n\r\n";
+        bench.request_in("$G", "$JS.API.CONSUMER.INFO.S.c", header, "").remove(0)
+    };
+    assert!(missed(&mut other).contains(r#""num_missed":4,"#));
     other.request("S", "order");
-    assert_eq!(other.api("CONSUMER.INFO.S.c", "")["num_missed"], 5);
+    assert!(missed(&mut other).contains(r#""num_missed":5,"#));
+}
+
+/// The strict mode of the Python client refuses a field that the Go server does not send.
+#[test]
+fn only_a_request_with_the_header_gets_the_measures() {
+    let mut server = TestServer::new();
+    let stream = json!({"name": "S", "subjects": ["s"], "max_msgs": 1});
+    let consumer =
+        json!({"stream_name": "S", "config": {"durable_name": "c", "ack_policy": "explicit"}});
+    server.stream(stream.clone());
+    server.api("CONSUMER.CREATE.S.c", &consumer);
+    server.publish_many("s", 2);
+    let id = server.engine.hosted("$G", "S").expect("a stream");
+    crate::shard::disk_use::measure_disk_use(
+        &mut server.engine,
+        &[id],
+        |_| std::iter::empty(),
+        server.now,
+    );
+    server.seconds(30);
+
+    let measures_in = |reply: Value| {
+        assert!(reply["error"].is_null(), "{reply}");
+        let fields = ["lag_seconds", "num_missed", "last_missed", "disk_bytes"];
+        fields.iter().filter(|field| reply.to_string().contains(**field)).count()
+    };
+    for (call, count) in
+        [("STREAM.INFO.S", 1), ("STREAM.LIST", 1), ("CONSUMER.INFO.S.c", 3), ("CONSUMER.LIST.S", 3)]
+    {
+        assert_eq!(measures_in(server.measured(call)), count, "{call}");
+        assert_eq!(measures_in(server.api(call, "")), 0, "{call}");
+    }
+    let new = json!({"stream_name": "S", "config": {"durable_name": "d"}});
+    for (call, body) in [
+        ("STREAM.CREATE.S", &stream),
+        ("STREAM.UPDATE.S", &stream),
+        ("CONSUMER.CREATE.S.c", &consumer),
+        ("CONSUMER.CREATE.S.d", &new),
+    ] {
+        assert_eq!(measures_in(server.api(call, body)), 0, "{call}");
+    }
 }
 
 /// Runs random operations, and compares the counts and the lags with a model after each.
