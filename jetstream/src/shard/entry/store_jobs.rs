@@ -278,10 +278,10 @@ impl StreamEntry {
 
     /// Returns the cost of an erasure. In a file stream, an erasure waits for a checkpoint, whose
     /// cost grows with the whole server. If erasures were short jobs, one account could occupy all
-    /// threads with them.
+    /// threads with them. In memory, it overwrites one message.
     pub(crate) fn cost_of_erasure(&self) -> Cost {
         let in_files = self.stream.config().storage == StorageType::File;
-        if in_files { Cost::Grows } else { self.cost_of_change() }
+        if in_files { Cost::Grows } else { Cost::Trivial }
     }
 
     /// Returns the state of the store, with a handle unless the store is leased.

@@ -84,6 +84,14 @@ fn a_request_about_one_subject_of_a_million_messages_is_no_long_job() {
     check_requests_about_one_subject(100_000, 1_000_000);
 }
 
+#[test]
+fn an_erasure_in_a_large_memory_stream_is_no_long_job() {
+    let server = &mut TestServer::new();
+    fill(server, "memory", 1_200, 3_600);
+    let (reply, jobs) = long_jobs_of(server, "STREAM.MSG.DELETE.S", &json!({"seq": 7}));
+    assert_eq!((&reply["success"], jobs), (&json!(true), 0));
+}
+
 /// A count by subject in a large stream is a long job, so a purge that causes none has made no
 /// consumer recount.
 #[test]
