@@ -41,6 +41,23 @@ impl Consumer {
         }
     }
 
+    /// Returns for how long the consumer has been unused. Unacknowledged messages do not count as use.
+    pub fn idle_time(&self, now: Instant) -> Duration {
+        let Some(deadline) = self.inactivity.deadline() else { return Duration::ZERO };
+        match &self.mode {
+            Mode::Pull(_) if self.has_waiting_requests() => Duration::ZERO,
+            Mode::Pull(pull) => now.saturating_since(pull.last_used()),
+            Mode::Push(_) => {
+                self.inactivity.threshold().saturating_sub(deadline.saturating_since(now))
+            }
+        }
+    }
+
+    /// Continues the [`Consumer::idle_time`] that another server has reported.
+    pub fn continue_idle(&mut self, idle: Duration, now: Instant) {
+        self.record_use(now.saturating_sub(idle));
+    }
+
     /// Requests deletion if the consumer has been inactive for too long. `from` and `latest` are
     /// zero, unless the call continues a [`Pass::FindActivity`].
     pub(super) fn check_inactivity(

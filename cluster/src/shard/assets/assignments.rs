@@ -20,6 +20,7 @@ use super::replies::Reply;
 use super::restore::{Restores, lacks_archive};
 use super::scale_down_marker::ScaleDownMarker;
 use super::startup_interest::StartupInterest;
+use super::watchers::idle_time_of_move;
 use super::{Assets, Files, ready_if};
 use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
@@ -807,7 +808,14 @@ impl Hosting {
         let is_creation = old.is_none() && !new.reply.is_empty();
         self.host_consumer(stream, new, is_creation, attempt, assets, cx).map(|hosted| match hosted
         {
-            Ok(id) => assets.assignment_hosted(consumer, id.into(), reply, &mut cx.replication()),
+            Ok(id) => {
+                // After a restart, the watcher may have been used since its move.
+                let moved = old.filter(|_| !attempt.is_starting);
+                if let Some(idle) = moved.and_then(|old| idle_time_of_move(new, old)) {
+                    cx.with_stream(stream, |it, cx| it.continue_idle(id, idle, cx));
+                }
+                assets.assignment_hosted(consumer, id.into(), reply, &mut cx.replication());
+            }
             Err(error) => {
                 let reason = Some(DirectoryError::Unreadable(error.to_string()));
                 cx.with_stream(stream, |it, cx| it.set_consumer_offline(&new.name, reason, cx));

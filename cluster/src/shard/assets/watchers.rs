@@ -3,7 +3,7 @@
 //!
 //! A *watcher* is an unreplicated, ephemeral consumer without acknowledgements, such as an ordered
 //! consumer or a key-value watch. A client would notice the loss of its watcher only through missed
-//! heartbeats. A watcher's whole state is its last delivery. The server therefore stops the
+//! heartbeats. A watcher's whole state is its last delivery and its idle time. The server therefore stops the
 //! watcher, and asks the meta leader to assign the watcher with that state to another peer of the
 //! stream. A Go meta leader does not know this request, so the server forwards a complete
 //! assignment instead.
@@ -28,6 +28,7 @@ use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 /// The subject on which the meta leader receives [`Move`] requests.
 pub(crate) const SUBJECT: &str = "$SYS.JSC.CONSUMER.ASSIGNMENT.MOVE";
@@ -52,6 +53,9 @@ pub(crate) struct Move {
     pub(crate) delivered: SequencePair,
     #[serde(default)]
     pub(crate) stream_end: StreamSequence,
+    /// For how many milliseconds the watcher has been unused.
+    #[serde(default)]
+    pub(crate) idle_ms: u64,
 }
 
 struct Watcher {
@@ -60,6 +64,8 @@ struct Watcher {
     /// When the watcher's move began; `None` while the watcher waits for its turn.
     since: Option<Time>,
     request_due: Time,
+    /// The idle time before the watcher was stopped.
+    idle: Option<Duration>,
 }
 
 /// The watchers that a shard still has to move to other servers.
@@ -105,7 +111,13 @@ impl LeavingWatchers {
                 cluster_replication::replicas::local_id(&asset, &cx.engine)
                 && !queued.contains(&id)
             {
-                self.queue.push_back(Watcher { asset, id, since: None, request_due: cx.time });
+                self.queue.push_back(Watcher {
+                    asset,
+                    id,
+                    since: None,
+                    request_due: cx.time,
+                    idle: None,
+                });
             }
         }
     }
@@ -173,6 +185,9 @@ impl Watcher {
         }
         let Some((delivered, stream_end)) = position else { return true };
 
+        let idle = cx.engine.consumer(self.id).map(|it| it.idle_time(cx.now)).unwrap_or_default();
+        let idle = *self.idle.get_or_insert(idle);
+
         let assigned = ConsumerAssignment::clone(assigned);
         let request = Move {
             account: account.clone(),
@@ -182,10 +197,11 @@ impl Watcher {
             from: cx.facts.own.0,
             delivered,
             stream_end,
+            idle_ms: u64::try_from(idle.as_millis()).unwrap_or(u64::MAX),
         };
         cx.with_stream(self.id, |it, cx| it.drain_consumer(self.id, cx));
         if is_go {
-            let op = move_op(assigned, peers, delivered, stream_end, cx.facts, cx.random);
+            let op = move_op(assigned, peers, &request, cx.facts, cx.random);
             cx.forward_proposal(&op);
             // Never repeat the proposal. The meta leader does not check a forwarded assignment, so
             // a second proposal would rewind the watcher.
@@ -219,12 +235,12 @@ pub(crate) fn destinations(stream: &Group, from: PeerId, facts: &ClusterFacts) -
     stream.peers.iter().copied().filter(|peer| stream.desired.is_none() && suits(peer)).collect()
 }
 
-/// Returns the change that assigns a watcher to one of `peers`, where the watcher resumes after the delivery `delivered`.
+/// Returns the change that assigns a watcher to one of `peers`, where the watcher resumes with
+/// the state in `request`.
 pub(crate) fn move_op(
     mut watcher: ConsumerAssignment,
     mut peers: Vec<PeerId>,
-    delivered: SequencePair,
-    stream_end: StreamSequence,
+    request: &Move,
     facts: &ClusterFacts,
     random: &mut Random,
 ) -> Op {
@@ -234,10 +250,24 @@ pub(crate) fn move_op(
     watcher.group.preferred = peers.first().copied();
     watcher.group.peers = peers;
 
-    let state = json!({ "delivered": delivered, "ack_floor": delivered, "stream_end": stream_end });
+    let Move { delivered, stream_end, idle_ms, .. } = request;
+    let state = json!({
+        "delivered": delivered, "ack_floor": delivered, "stream_end": stream_end, "idle_ms": idle_ms,
+    });
     watcher.state = Some(state.to_string().as_bytes().into());
     watcher.reply.clear();
     Op::AssignConsumer(watcher)
+}
+
+/// Returns the idle time of a watcher that the change from `old` to `new` has moved. Later
+/// assignments keep the state of a move, whose idle time is then outdated.
+pub(super) fn idle_time_of_move(
+    new: &ConsumerAssignment,
+    old: &ConsumerAssignment,
+) -> Option<Duration> {
+    let state = new.state.as_ref().filter(|_| new.state != old.state)?;
+    let state: serde_json::Value = serde_json::from_slice(state).ok()?;
+    state["idle_ms"].as_u64().map(Duration::from_millis)
 }
 
 #[cfg(test)]
@@ -261,6 +291,35 @@ mod tests {
             assert_ne!(cluster.leader(&format!("S.w{n}")), host);
         }
         assert_ne!(cluster.leader("S.w"), host);
+    }
+
+    /// Regression test: each move restarted the inactivity timer, so abandoned watchers piled up while
+    /// servers restarted one after another.
+    #[test]
+    fn a_move_does_not_postpone_the_end_of_an_abandoned_watcher() {
+        for (is_push, is_used) in [(false, false), (true, false), (false, true), (true, true)] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({
+                "name": "w", "ack_policy": "none", "num_replicas": 1, "inactive_threshold": 20 * SECOND,
+                "deliver_subject": is_push.then_some("watch"),
+            }));
+            let host = cluster.leader("S.w");
+            let other = (host + 1) % 3;
+            cluster.seconds(12);
+            if is_used && is_push {
+                cluster.subscribe(other, "watch");
+            } else if is_used {
+                cluster.pull_at(other, "w", "watch", json!({ "no_wait": true }));
+            }
+            cluster.seconds(2);
+            cluster.drive_all(host, |member, now, out| _ = member.enter_lame_duck(now, out));
+            cluster.seconds(4);
+            assert_ne!(cluster.leader("S.w"), host);
+
+            cluster.seconds(6);
+            let exists = cluster.assignments().consumer("A", "S", "w").is_some();
+            assert_eq!(exists, is_used, "push: {is_push}");
+        }
     }
 
     #[test]

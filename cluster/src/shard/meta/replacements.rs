@@ -52,15 +52,16 @@ pub(crate) fn replace_mirror(
 
 /// Serves a [`Move`] as the meta leader. A repeated or outdated request changes nothing.
 pub(crate) fn move_watcher(payload: &[u8], cx: &mut LeaderContext<'_>) -> Result<(), DecodeError> {
-    let Move { account, stream, consumer, group, from, delivered, stream_end } =
+    let request: Move =
         serde_json::from_slice(payload).map_err(|error| DecodeError(error.to_string()))?;
-    let Ok(parent) = cx.planned_stream(&account, &stream) else { return Ok(()) };
-    let Ok(moved) = cx.planned_consumer(&account, &stream, &consumer) else {
+    let Move { account, stream, consumer, group, from, .. } = &request;
+    let Ok(parent) = cx.planned_stream(account, stream) else { return Ok(()) };
+    let Ok(moved) = cx.planned_consumer(account, stream, consumer) else {
         return Ok(());
     };
-    let peers = destinations(&parent.group, PeerId(from), cx.facts);
-    if moved.group.name == group && is_watcher_on(PeerId(from), &moved) && !peers.is_empty() {
-        let op = move_op(moved, peers, delivered, stream_end, cx.facts, cx.random);
+    let peers = destinations(&parent.group, PeerId(*from), cx.facts);
+    if moved.group.name == *group && is_watcher_on(PeerId(*from), &moved) && !peers.is_empty() {
+        let op = move_op(moved, peers, &request, cx.facts, cx.random);
         cx.forward_proposal(op);
     }
     Ok(())

@@ -34,6 +34,7 @@ use jetstream_util::meter::Charge;
 use jetstream_util::time::{Now, Timestamp};
 use std::collections::VecDeque;
 use std::task::Poll;
+use std::time::Duration;
 
 /// The number of uncommitted proposals at which a consumer stops delivering.
 const MAX_UNCOMMITTED: u64 = 16_384;
@@ -214,6 +215,11 @@ impl ConsumerEntry {
     /// consumer.
     pub fn position(&self) -> Option<SequencePair> {
         self.consumer.position()
+    }
+
+    /// See [`Consumer::idle_time`].
+    pub fn idle_time(&self, now: Now) -> Duration {
+        self.consumer.idle_time(now.steady)
     }
 
     /// The [`ConsumerState::stream_end`] of a consumer that runs here.
@@ -455,6 +461,12 @@ impl StreamEntry {
             entry.handover = Handover::Draining;
             self.subscriptions.remove_consumer(id, cx.out);
         }
+    }
+
+    /// Counts the time for which a consumer was unused on its former server towards its inactivity.
+    pub fn continue_idle(&mut self, id: ConsumerId, idle: Duration, cx: &mut ShardContext<'_>) {
+        self.with_consumer(id, cx, |it, turn| it.consumer.continue_idle(idle, turn.now.steady));
+        self.pump_consumer(id, cx);
     }
 
     /// Undoes [`StreamEntry::drain_consumer`], because no other server takes over.
