@@ -22,6 +22,9 @@ const STAGING_BYTES: usize = 4 * 1024;
 const STAGING_KEPT: usize = 256;
 /// The maximum total capacity of the kept staging buffers.
 const STAGING_KEPT_BYTES: usize = 8 * 1024 * 1024;
+/// After this many staging buffers have come back, the pool frees those that it has not needed
+/// meanwhile. A thread that is never idle would otherwise keep the buffers of its largest burst.
+const RETURNS_PER_REVIEW: usize = 4096;
 
 /// A refcounted block of initialised bytes, writable while it is not shared.
 pub struct Block(Arc<[u8]>);
@@ -62,6 +65,9 @@ pub struct Pool {
     blocks: VecDeque<Block>,
     staging: Vec<Vec<u8>>,
     staging_bytes: usize,
+    /// The number of staging buffers that have stayed in the pool since the last review.
+    unused: usize,
+    returns: usize,
 }
 
 impl Pool {
@@ -94,6 +100,7 @@ impl Pool {
         match self.staging.pop() {
             Some(b) => {
                 self.staging_bytes -= b.capacity();
+                self.unused = self.unused.min(self.staging.len());
                 b
             }
             None => Vec::with_capacity(STAGING_BYTES),
@@ -112,13 +119,22 @@ impl Pool {
         buffer.clear();
         self.staging_bytes += capacity;
         self.staging.push(buffer);
+        self.returns += 1;
+        if self.returns == RETURNS_PER_REVIEW {
+            self.free_unused();
+        }
+    }
+
+    #[cold]
+    fn free_unused(&mut self) {
+        let freed: usize = self.staging.drain(..self.unused).map(|it| it.capacity()).sum();
+        self.staging_bytes -= freed;
+        (self.unused, self.returns) = (self.staging.len(), 0);
     }
 
     /// Frees everything: called when the thread has been idle for a while.
     pub fn trim(&mut self) {
-        self.blocks.clear();
-        self.staging.clear();
-        self.staging_bytes = 0;
+        *self = Pool::default();
     }
 }
 
@@ -140,6 +156,20 @@ mod tests {
         pool.put_block(other);
         // Both are free now, and the first one comes back first.
         assert_eq!(&pool.block().bytes()[..3], b"abc");
+    }
+
+    #[test]
+    fn a_busy_pool_frees_the_buffers_of_a_burst_and_keeps_those_in_use() {
+        let mut pool = Pool::new();
+        let mut fan_out = |destinations: usize, rounds: usize| {
+            for _ in 0..rounds {
+                let buffers: Vec<_> = (0..destinations).map(|_| pool.staging()).collect();
+                buffers.into_iter().for_each(|buffer| pool.put_staging(buffer));
+            }
+            (pool.staging.len(), pool.staging_bytes / STAGING_BYTES)
+        };
+        assert_eq!(fan_out(200, 100), (200, 200));
+        assert_eq!(fan_out(3, RETURNS_PER_REVIEW), (3, 3));
     }
 
     #[test]
