@@ -113,8 +113,9 @@ impl Consumer {
             return Some(due);
         }
         self.check_waiting(turn.interest, turn.now.steady, true);
-        let has_requests = self.has_waiting_requests();
-        has_requests.then(|| turn.now.steady.saturating_add(threshold))
+        let has_just_waited = self.mode.pull().is_some_and(|pull| pull.last_used() > last_used);
+        let is_used = has_just_waited || self.has_waiting_requests();
+        is_used.then(|| turn.now.steady.saturating_add(threshold))
     }
 
     /// The remaining pause; `None` if not paused.

@@ -304,6 +304,10 @@ impl PullState {
                 return false;
             }
             if request.has_expired(now) {
+                // A client that has waited until now has used the consumer until now.
+                if has_interest {
+                    self.last_used = now;
+                }
                 send(request, ended(request, "408 Request Timeout"));
                 return false;
             }
@@ -428,6 +432,7 @@ impl PullState {
 
         let request = self.waiting.front()?;
         if request.has_expired(now.steady) {
+            self.last_used = now.steady;
             return Some(Verdict::End(Some("408 Request Timeout")));
         }
 

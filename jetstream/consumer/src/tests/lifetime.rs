@@ -38,6 +38,20 @@ fn durable_never_expires_without_an_inactive_threshold() {
     assert!(asks_to_be_deleted(&fixture));
 }
 
+/// Regression test: a worker lost its consumer in a short pause after a fetch without messages.
+#[test]
+fn inactivity_counts_from_the_expiry_of_the_last_request() {
+    for seconds in 1..=12 {
+        let mut fixture = Fixture::new(pull(ephemeral));
+        fixture.pull("inbox", &format!(r#"{{"batch":1,"expires":{}}}"#, seconds * SECOND));
+        (0..seconds * 10 + 49).for_each(|_| fixture.advance_millis(100));
+        assert!(!asks_to_be_deleted(&fixture), "after a wait of {seconds} s");
+        assert!(fixture.consumer.idle_time(fixture.now.steady).as_secs() < 5);
+        (0..12).for_each(|_| fixture.advance_millis(100));
+        assert!(asks_to_be_deleted(&fixture), "after a wait of {seconds} s");
+    }
+}
+
 #[test]
 fn push_consumer_is_not_deleted_as_inactive_while_it_has_a_subscriber() {
     let mut fixture = Fixture::new(push(|config| {
