@@ -92,6 +92,13 @@ pub struct ConsumerInfo {
     pub dead_letters: Option<DeadLetterInfo>,
 }
 
+impl ConsumerInfo {
+    /// Removes the fields that a client gets only with [`jetstream_api::headers::MEASURES`].
+    pub fn remove_measures(&mut self) {
+        (self.lag_seconds, self.num_missed, self.last_missed) = (None, 0, None);
+    }
+}
+
 /// A failed message for which later messages of its key wait.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct BlockedKey {

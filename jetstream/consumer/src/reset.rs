@@ -71,6 +71,7 @@ impl Consumer {
         let (error, info, reset_seq) = match self.take_reset(turn, header, body) {
             Ok(sequence) => {
                 let mut info = self.info(turn);
+                info.remove_measures();
                 info.cluster = cluster;
                 if let Some(config) = &mut info.config {
                     level::add_dynamic(&mut config.metadata);

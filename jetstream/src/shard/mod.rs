@@ -54,6 +54,7 @@ mod tests;
 
 pub use accounts::account::{AccountSpec, Accounts};
 pub use api::announce::{Announcement, ReplyTo};
+pub use api::info::InfoOptions;
 pub use api::info::StreamView;
 pub use api::request::{CompletedRequest, NoRequester, Requester};
 pub use assets::saved_tail::SavedTail;

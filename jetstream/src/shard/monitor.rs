@@ -3,6 +3,7 @@
 //! Invariant: each part of a report has a bounded size, and the parts together show every consumer
 //! that existed while the report was being built.
 
+use super::InfoOptions;
 use super::StoredStreams;
 use super::accounts::usage;
 use super::accounts::usage::UNTIERED;
@@ -465,7 +466,7 @@ impl StreamDetail {
         wanted: &DetailOptions,
         cx: &mut ShardContext<'_>,
     ) -> StreamDetail {
-        let info = entry.listed_stream(true, cx);
+        let info = entry.stream_info(InfoOptions::REPORTED.measured(true), cx);
         let name = entry.name.clone();
         // Show only this server's consumers. In a cluster, `info` counts the consumers of all
         // servers.
@@ -477,7 +478,11 @@ impl StreamDetail {
         for &consumer in consumers {
             let is_direct =
                 entry.consumers.get(consumer).is_some_and(|c| c.consumer.config().direct);
-            let Some(mut info) = entry.listed_consumer(consumer, true, cx) else { continue };
+            let Some(mut info) =
+                entry.consumer_info(consumer, InfoOptions::REPORTED.measured(true), cx)
+            else {
+                continue;
+            };
             if !wanted.config {
                 info.config = None;
             }

@@ -7,6 +7,7 @@ use crate::shard::assets::Assets;
 use crate::shard::assets::info::show_asset;
 use cluster_raft::types::Index;
 use cluster_replication::context::ReplicationContext;
+use jetstream::shard::InfoOptions;
 use jetstream_api::gojson;
 use jetstream_api::message::Incoming;
 use serde_json::Value;
@@ -57,13 +58,16 @@ fn info_of(
     show_asset(asset, None, assets, cx);
     let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
     match &asset.consumer {
-        None => {
-            gojson::to_vec(&cx.with_stream(stream, |it, cx| it.listed_stream(measures, cx))?).ok()
-        }
+        None => gojson::to_vec(&cx.with_stream(stream, |it, cx| {
+            it.stream_info(InfoOptions::REPORTED.measured(measures), cx)
+        })?)
+        .ok(),
         Some(name) => {
             let id = cx.engine.hosted_consumer(stream, name)?;
-            gojson::to_vec(&cx.with_stream(id, |it, cx| it.listed_consumer(id, measures, cx))??)
-                .ok()
+            gojson::to_vec(&cx.with_stream(id, |it, cx| {
+                it.consumer_info(id, InfoOptions::REPORTED.measured(measures), cx)
+            })??)
+            .ok()
         }
     }
 }

@@ -265,9 +265,9 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             MixedPage::of(listed(entry), page.offset, LIST_LIMIT);
         page.fit(online.iter().filter_map(|id| Some(entry.consumers.get(*id)?.consumer.config())));
         online.truncate(page.limit);
-        let infos = online
-            .into_iter()
-            .filter_map(|id| entry.listed_consumer(id, request.asks_for_measures(), cx));
+        let infos = online.into_iter().filter_map(|id| {
+            entry.consumer_info(id, InfoOptions::REPORTED.measured(request.asks_for_measures()), cx)
+        });
         let assets = BTreeMap::from([("consumers", infos.collect())]);
         Ok(Some(request.response(List { page, assets, missing, offline })))
     }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 /// The optional parts of a stream's info.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct InfoOptions {
+pub struct InfoOptions {
     /// The version metadata that only responses carry.
     pub(crate) versions: bool,
     /// The domain.
@@ -37,7 +37,7 @@ impl InfoOptions {
     pub(crate) const REQUESTED: Self = Self { cluster: true, ..Self::UPDATED };
     pub(crate) const LISTED: Self = Self { domain: true, ..Self::BARE };
     /// The options for the lists of a cluster, and for monitoring.
-    pub(crate) const REPORTED: Self = Self { cluster: true, ..Self::BARE };
+    pub const REPORTED: Self = Self { cluster: true, ..Self::BARE };
 
     /// Returns the options for a cluster's reply to a creation or an update.
     pub(crate) fn announced(did_create: bool) -> Self {
@@ -45,7 +45,7 @@ impl InfoOptions {
     }
 
     /// Returns these options with or without the measures.
-    pub(crate) fn measured(self, measures: bool) -> Self {
+    pub fn measured(self, measures: bool) -> Self {
         Self { measures, ..self }
     }
 

@@ -162,7 +162,7 @@ impl StreamEntry {
     }
 
     /// The stream with its state.
-    pub(crate) fn stream_info(
+    pub fn stream_info(
         &self,
         shown: InfoOptions,
         cx: &ShardContext<'_>,
@@ -170,27 +170,8 @@ impl StreamEntry {
         shown.stream_info(&self.stream, self.consumers.public_count(), self.cluster.as_deref(), cx)
     }
 
-    /// The stream's info, as a cluster's lists and monitoring show it.
-    pub fn listed_stream(
-        &self,
-        measures: bool,
-        cx: &ShardContext<'_>,
-    ) -> StreamInfo<StreamSourceInfo> {
-        self.stream_info(InfoOptions::REPORTED.measured(measures), cx)
-    }
-
-    /// A consumer's info, as lists and monitoring show it.
-    pub fn listed_consumer(
-        &mut self,
-        id: ConsumerId,
-        measures: bool,
-        cx: &mut ShardContext<'_>,
-    ) -> Option<ConsumerInfo> {
-        self.consumer_info(id, InfoOptions::REPORTED.measured(measures), cx)
-    }
-
     /// Returns a consumer's info.
-    pub(crate) fn consumer_info(
+    pub fn consumer_info(
         &mut self,
         id: ConsumerId,
         shown: InfoOptions,
@@ -202,7 +183,7 @@ impl StreamEntry {
         }
         info.cluster = self.consumers.get(id).and_then(|entry| entry.cluster.clone());
         if !shown.measures {
-            (info.lag_seconds, info.num_missed, info.last_missed) = (None, 0, None);
+            info.remove_measures();
         }
         if shown.versions
             && let Some(config) = &mut info.config

@@ -186,6 +186,7 @@ fn only_a_request_with_the_header_gets_the_measures() {
         ("STREAM.UPDATE.S", &stream),
         ("CONSUMER.CREATE.S.c", &consumer),
         ("CONSUMER.CREATE.S.d", &new),
+        ("CONSUMER.RESET.S.c", &json!({})),
     ] {
         assert_eq!(measures_in(server.api(call, body)), 0, "{call}");
     }
