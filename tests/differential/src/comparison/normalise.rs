@@ -121,8 +121,10 @@ impl Normaliser {
     fn is_left_out(&self, parent: &str, field: &str) -> bool {
         match (parent, field) {
             ("client", "rtt") | ("Nats-Request-Info", "rtt") | ("api", "inflight") => true,
-            // The Go server lacks this extension.
-            (_, "mirror_stopped") => !matches!(self.mode, Mode::Storage),
+            // These extensions of `/jsz` depend on the time, and on the size of files.
+            (_, "disk_bytes" | "lag_seconds" | "last_missed") => true,
+            // The Go server lacks these extensions, and a follower learns of a new count a second late.
+            (_, "num_missed" | "mirror_stopped") => !matches!(self.mode, Mode::Storage),
             ("api", "total" | "errors") if self.immediate => true,
             // The servers of a cluster tell each other of their usage only every few seconds.
             ("api", "total" | "errors") | ("" | "response", "memory" | "storage")
