@@ -94,6 +94,7 @@ fn engine(disk: SharedDisk, world: &mut World, now: Now) -> Shard {
         strict: true,
         guarantees: Default::default(),
         keys: None,
+        remote: None,
         server_name: "server".to_owned(),
         server_id: "ID".to_owned(),
         cluster: String::new(),
