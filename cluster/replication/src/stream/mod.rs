@@ -597,6 +597,9 @@ impl StreamReplica {
         if (is_consistent && !before.is_consistent) || (is_current && !before.is_current) {
             cx.changes.resume_deferred(&self.account, &self.name);
         }
+        if knows_consumers && !before.knows_consumers && cx.entry.stream().has_review() {
+            cx.work.reviewing.insert(self.id);
+        }
     }
 
     /// Returns the kinds of consumers that are assigned to `stream`, if the stream is a work queue.

@@ -382,8 +382,6 @@ fn retention_change_takes_effect_only_after_all_consumers_are_on_all_peers() {
         assert_eq!(cluster.info_of("S")["config"]["description"], "edited");
         if ends_with == "interest" {
             assert_eq!((cluster.peers("S.c").len(), cluster.peers("S.e").len()), (3, 3));
-            // The acknowledged messages are removed after the change, not with it.
-            cluster.seconds(2);
             assert_eq!(cluster.content("S"), numbers(4..10));
             cluster.edit("S", json!({ "retention": "limits" }));
         }
