@@ -62,6 +62,8 @@ fn the_log_says_which_servers_are_missing() {
     cluster.start_all();
     cluster.client(0).create_stream(stream("S", 3));
     cluster.client(0).publish("S", "kept");
+    // The two servers that lose their disks could be the only ones that have confirmed the message.
+    cluster.settled_peers("S", 3);
     eventually("the names are saved", || {
         let names = std::fs::read_to_string(stored(&cluster, 0, "SYS/_js_/members.json"));
         names.ok().filter(|names| names.contains("S1") && names.contains("S2")).ok_or(String::new())

@@ -39,6 +39,7 @@ impl Callout {
 /// Begins a login. Returns its connection, and the reply subject and the JWT of its callout.
 fn begin_login(server: &Server, service: &mut Wire) -> (Wire, String, String) {
     let mut client = server.connect();
+    client.reply_to_pings();
     client.send(connect_line(r#""user":"other""#));
     let (line, token) = service.message();
     let reply = line.split(' ').nth(3).expect("a reply subject").to_owned();
