@@ -3,7 +3,7 @@
 use super::{MIB, Meter, heap, long_subject, settled};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
-use support::harness::{Client, Cluster, Layout, error_code};
+use support::harness::{Client, Cluster, Layout, TIMEOUT, error_code};
 use support::{Server, wait_until};
 
 /// Starts a cluster whose server 0 leads the meta group, and whose stream `S` is only on `host`.
@@ -143,6 +143,13 @@ fn deliveries_for_a_stalled_gateway_stay_within_their_bound() {
 #[test]
 #[ignore = "long"]
 fn the_pull_requests_that_a_follower_keeps_stay_within_their_bound() {
+    // A machine that starves the leader causes an election, which ends the requests.
+    assert!((0..4).any(|_| check_kept_pull_requests()), "no leader has lasted");
+}
+
+/// Returns `false`, and checks nothing, if the consumer's leader has changed meanwhile.
+fn check_kept_pull_requests() -> bool {
+    const INFO: &str = "CONSUMER.INFO.S.c";
     const LIST_BYTES: usize = 256 << 10;
     const REPLY_BYTES: usize = 16_000;
     const PULLS: usize = 1400;
@@ -154,7 +161,10 @@ fn the_pull_requests_that_a_follower_keeps_stay_within_their_bound() {
     client.create_stream(json!({"name": "S", "storage": "memory", "num_replicas": 3}));
     let config = json!({"durable_name": "c", "ack_policy": "explicit", "max_waiting": 2 * PULLS});
     client.create_consumer("S", config);
-    let leader = cluster.consumer_leader("S", "c");
+    let first = client.api_until(INFO, |info| info["cluster"]["leader_since"].is_string());
+    let has_first_leader =
+        |info: &Value| info["cluster"]["leader_since"] == first["cluster"]["leader_since"];
+    let leader = cluster.number_of(&first["cluster"]["leader"]).expect("a leader");
     let follower = cluster.other_than(&[leader]);
     let mut puller = cluster.client(leader);
     puller.subscribe("r.>");
@@ -165,8 +175,12 @@ fn the_pull_requests_that_a_follower_keeps_stay_within_their_bound() {
     };
     for n in 1..=PULLS {
         pull(&mut puller, n);
-        if n % 200 == 0 {
-            puller.wait_for("CONSUMER.INFO.S.c", json!({"num_waiting": n}));
+        // Small rounds leave the leader time for its heartbeats.
+        if n % 20 == 0 {
+            let is_settled = |info: &Value| info["num_waiting"] == n || !has_first_leader(info);
+            if !has_first_leader(&puller.api_until(INFO, is_settled)) {
+                return false;
+            }
         }
     }
 
@@ -176,10 +190,15 @@ fn the_pull_requests_that_a_follower_keeps_stay_within_their_bound() {
     cluster.wait_for_interest(follower, "SYS", "$JSC.PULLS.*");
     pull(&mut puller, 0);
     puller.flush();
-    let list_bytes = observer.next_message().text().len();
+    let list = observer.try_next_message(TIMEOUT);
+    if !has_first_leader(&puller.api_until(INFO, |_| true)) {
+        return false;
+    }
+    let list_bytes = list.expect("a list").text().len();
     // The request that reaches the bound is the last in the list.
     assert!((LIST_BYTES..LIST_BYTES + 2 * REPLY_BYTES).contains(&list_bytes), "{list_bytes}");
     meter.check("lists of waiting pulls", 1);
+    true
 }
 
 /// Each load has at least ten times the size that may pass at once.
