@@ -91,8 +91,8 @@ pub(crate) struct Migrations {
     inbox: String,
 }
 
-/// A request to check whether a replica is complete. Its first three fields also form a `HEALTHZ`
-/// request.
+/// A request to check whether a replica is complete. It also serves as a `HEALTHZ` or `RAFTZ`
+/// request, because a Go server ignores the fields that it does not know.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Check {
@@ -100,6 +100,9 @@ struct Check {
     stream: String,
     /// Makes the Go server list all its errors, with their types.
     details: bool,
+    /// The group that `RAFTZ` reports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
     applied: u64,
 }
 
@@ -545,21 +548,18 @@ impl Migrations {
 
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
         let applied = raft.log_start().index.0;
-        let check = json!(Check { account, stream, details: true, applied }).to_string();
         // For a stream with one replica, ask Go servers for `RAFTZ` instead of `HEALTHZ`. A Go
         // server reports every such stream as healthy, even while the stream is catching up.
         let single = cx.facts.assigned_group(asset).filter(|(_, replicas)| *replicas == 1);
-        let raftz = single
-            .map(|(group, _)| json!({ "account": asset.account, "group": group.name }).to_string());
+        let group = single.map(|(group, _)| group.name.clone());
+        let endpoint = if group.is_some() { "RAFTZ" } else { "HEALTHZ" };
+        let body = json!(Check { account, stream, details: true, group, applied }).to_string();
 
         for peer in raft.members().peers.iter().filter(|peer| **peer != cx.facts.own) {
-            let mut subject = format!("{CHECK_PREFIX}{peer}");
-            let mut body = &check;
-            if let Some(node) = cx.facts.nodes.get(*peer).filter(|node| node.is_go()) {
-                let endpoint = if raftz.is_some() { "RAFTZ" } else { "HEALTHZ" };
-                subject = format!("$SYS.REQ.SERVER.{}.{endpoint}", node.server_id);
-                body = raftz.as_ref().unwrap_or(&check);
-            }
+            let subject = match cx.facts.nodes.get(*peer).filter(|node| node.is_go()) {
+                Some(node) => format!("$SYS.REQ.SERVER.{}.{endpoint}", node.server_id),
+                None => format!("{CHECK_PREFIX}{peer}"),
+            };
             let reply = format!("{}{}.{peer}", self.inbox, id.get());
             cx.out.send(
                 system,

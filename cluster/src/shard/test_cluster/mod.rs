@@ -1,6 +1,7 @@
 //! A whole cluster in one thread: real engines on simulated disks, and a simulated network between
 //! them. Time advances only when the test asks for it, and only when no other work is left.
 
+mod like_go;
 mod monitoring;
 #[cfg(test)]
 mod probes;
@@ -44,17 +45,6 @@ pub(crate) const THRESHOLDS: Thresholds = if cfg!(test) {
 };
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
-/// The subjects that a Go server does not subscribe to.
-const OWN_PROTOCOLS: [&str; 8] = [
-    "$JSC.DIGEST",
-    "$JSC.PASSED.",
-    "$JSC.PULLS.",
-    "$JSC.REPAIR.",
-    "$JSC.STANDBY.",
-    "$JSC.STORED.",
-    "$JSC.WAKE",
-    "$JSC.WITHDRAW",
-];
 
 /// How long the other servers have no link to a server that restarts under its old id. The gap
 /// ensures that the other servers notice the end of the old process, as they would with a real
@@ -664,9 +654,7 @@ impl TestCluster {
             }
         }
         if profile.is_like_go {
-            let is_ours =
-                |subject: &str| OWN_PROTOCOLS.iter().any(|prefix| subject.starts_with(prefix));
-            self.router.subscriptions.retain(|s| s.server != server || !is_ours(&s.subject));
+            like_go::adapt_subscriptions(&mut self.router, server, &settings.server_id);
         }
         // Servers publish their statistics when they start.
         self.told = Timestamp::from_seconds(0);
@@ -1217,13 +1205,11 @@ impl TestCluster {
         }
         match to {
             Subscriber::Client(id) => self.arrive_at_client(id, sent),
-            // A Go server does not answer the confirmation requests of the consumer barrier. The
-            // simulated Go server still sends such requests, so it keeps the subscription for the
-            // answers.
-            Subscriber::Engine(..)
-                if self.profiles[server].is_like_go
-                    && match_literal(sent.to.as_bytes(), b"$JSC.KNOWS.*.ask") => {}
             Subscriber::Engine(shard, _, target) if shard < self.members[server].len() => {
+                let mut sent = sent;
+                if self.profiles[server].is_like_go && !like_go::accepts(&mut sent) {
+                    return;
+                }
                 let client = Client(self.user);
                 let sender: &dyn Requester =
                     if sent.from.is_none() { &client } else { &NoRequester };

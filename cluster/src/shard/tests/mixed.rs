@@ -3,7 +3,7 @@
 
 use super::features::{back_up, restore};
 use super::script::{SECOND, error_code, numbers};
-use super::test_cluster::TestCluster;
+use super::test_cluster::{Profile, TestCluster};
 use crate::meta::assignment::{ConsumerAssignment, ProposedConfig};
 use crate::meta::convergence::{Asset, ReconcileRequest};
 use crate::meta::group::{DesiredState, Group};
@@ -174,6 +174,23 @@ fn consumer_follows_a_legacy_scale_down_that_is_converted_to_a_desired_state() {
     assert_nothing_is_lost(&mut cluster);
     assert_eq!(cluster.hosts("S.c"), hosts(&cluster));
     assert!(!hosts(&cluster).contains(&old));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_stream_moves_to_a_go_server_once_that_server_reports_a_complete_replica() {
+    let mut profiles = vec![Profile::default(); 3];
+    profiles[2].is_like_go = true;
+    let mut cluster = TestCluster::of(profiles, Default::default(), 1);
+    cluster.add_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s0"] } }));
+    cluster.add_consumer(json!({}));
+    cluster.fill(0..10);
+    assert_eq!(cluster.consume("c", 4), numbers(0..4));
+
+    let moved = cluster.try_update("S", json!({ "placement": { "tags": ["s2"] } }));
+    assert_eq!(error_code(&moved), 0, "{moved}");
+    assert_nothing_is_lost(&mut cluster);
+    assert_eq!(hosts(&cluster), [2]);
 }
 
 /// The move is refused because it would need further assignments, and each assignment makes version
