@@ -9,6 +9,7 @@ use crate::meta::op::Op;
 use crate::shard::meta::evacuation_room::size_in;
 use cluster_replication::settings::Settings;
 use jetstream_api::level::REQUIRED_LEVEL;
+use jetstream_api::message::Incoming;
 use jetstream_api::remote::{self, REMOTE_AFTER, REMOTE_LEVEL, RemoteInfo};
 use jetstream_api::responses::AccountLimits;
 use jetstream_remote::sim::{BucketFault, SimBucket, SimRemote};
@@ -242,6 +243,52 @@ fn a_recall_is_refused_unless_it_fits_each_replica_that_reports() {
 
     site.pause(2);
     site.update("S", after("never"));
+}
+
+#[test]
+fn simultaneous_recalls_cannot_count_on_the_same_room() {
+    let profile = Profile { max_store: 170_000, ..Profile::default() };
+    let mut site = Site::of(vec![profile; 3], &[0, 1, 2]);
+    site.offload();
+    let metadata = json!({ REMOTE_AFTER: "1s" });
+    site.add_stream(json!({ "name": "T", "max_bytes": 120_000, "metadata": metadata }));
+    site.leader_of("T");
+    let body = "x".repeat(10_000);
+    assert_eq!(site.send_all(&[("T", "", body.as_str()); 10]).len(), 10);
+    site.work(3);
+
+    let inbox = site.subscribe(0, "r");
+    for name in ["S", "T"] {
+        let mut config = site.edited(name, after("never"));
+        config["max_bytes"] = json!(-1);
+        site.publish(0, &format!("$JS.API.STREAM.UPDATE.{name}"), "r", "", &config.to_string());
+    }
+    site.work(3);
+    let code =
+        |reply: &Incoming| error_code(&serde_json::from_slice(&reply.payload).expect("JSON"));
+    let mut codes = Vec::from_iter(site.take(inbox).iter().map(code));
+    codes.sort_unstable();
+    assert_eq!(codes, [0, 10047]);
+}
+
+#[test]
+fn the_replay_of_a_removed_remote_message_needs_no_bucket() {
+    let mut site = Site::new(3, &[0, 1, 2]);
+    site.offload();
+    site.buckets.iter().for_each(|bucket| bucket.fail(BucketFault::Down));
+    let deleted = site.call("STREAM.MSG.DELETE.S", json!({ "seq": 2, "no_erase": true }));
+    assert_eq!(error_code(&deleted), 0, "{deleted}");
+    let body = "x".repeat(10_000);
+    assert_eq!(site.send_all(&[("s.a", "", body.as_str()); 2]).len(), 2);
+    site.work(6);
+
+    (0..3).for_each(|server| site.kill(server, false));
+    (0..3).for_each(|server| site.start_with_storage(server));
+    site.notify();
+    site.work(10);
+    assert!(!site.log().contains("ritical write"), "{}", site.log());
+    assert_eq!(site.send_all(&[("s.a", "", "new")]).len(), 1);
+    assert_eq!(site.info("S")["state"]["messages"], 12);
 }
 
 #[test]

@@ -111,7 +111,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         if jetstream_api::remote::recalls(old, &config)
             && let Err(error) = entry.check_recall(cx)
         {
-            cx.catalog.assignments().assign(request.account, old);
+            cx.catalog.assignments().assign(request.account, entry.stream.config());
             return Err(error);
         }
         entry.stream.expect_limits(&config);

@@ -440,6 +440,9 @@ impl StreamEntry {
                 entry.release_from(StreamSequence::ZERO, cx);
             }
         });
+        if jetstream_api::remote::age(self.stream.config()).is_none() {
+            self.gets.recall_room = None;
+        }
         kept::check(self, cx);
         stored.map_err(|error| ErrorKind::StreamUpdate.with(error))
     }

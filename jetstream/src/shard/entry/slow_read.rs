@@ -13,7 +13,7 @@
 //! stream.
 
 use super::readers::Reader;
-use super::remote::{HeldRequest, retry_requests};
+use super::remote::{HeldRequest, RecallRoom, retry_requests};
 use super::store_jobs::Cost;
 use crate::shard::scheduler::run_queue::RunnableTask;
 use crate::shard::scheduler::store_queue::StoreState;
@@ -49,6 +49,8 @@ pub(super) struct WaitingGets {
     held: VecDeque<DirectGet>,
     /// The requests of the API that wait for downloads.
     pub(super) requests: VecDeque<HeldRequest>,
+    /// The room for a recall that has been checked, and has not begun. It shares the gets' timer.
+    pub(super) recall_room: Option<RecallRoom>,
 }
 
 impl WaitingGets {

@@ -314,11 +314,19 @@ impl Stream {
                 Ok(stored.timestamp() == committed.timestamp
                     && stored.payload() == committed.payload)
             }
+            // The message was removed later. A replay would truncate a remote block, and so wait
+            // for the bucket. Only an entry of a Go leader can have been refused instead.
+            Ok(None) if committed.verdict != Verdict::Open && self.is_remote(sequence) => Ok(true),
             Ok(None) | Err(StoreError::CorruptMessage { .. }) => Ok(false),
             // A replay must not wait for the bucket.
             Err(StoreError::Remote(_)) if self.has_time(sequence, committed.timestamp) => Ok(true),
             Err(error) => Err(self.not_applied(error)),
         }
+    }
+
+    /// Whether a sequence is in a remote block, or before one.
+    fn is_remote(&self, sequence: StreamSequence) -> bool {
+        self.store.remote().is_some_and(|remote| sequence.get() <= remote.last_seq)
     }
 
     /// Whether a stored message has this timestamp. A block's summary is enough to tell.

@@ -68,7 +68,12 @@ pub(in crate::file) struct RemoteBlocks {
     /// The local blocks that cannot be uploaded, and when to try each again.
     pub postponed: BTreeMap<u32, Instant>,
 
-    /// The number of local blocks before the last remote block, which were recalled for a while.
+    /// Whether all blocks are to return, so that their messages count against the limits already.
+    pub is_recalling: bool,
+    /// The highest block that has been remote since the store was opened or last recalled. A local
+    /// block up to this number is *visiting*, and leaves again whatever its age.
+    pub last_moved: u32,
+    /// The number of visiting blocks.
     pub visiting: usize,
     /// No block below this number is local.
     pub first_local: u32,
@@ -111,6 +116,8 @@ impl RemoteBlocks {
             wanted: BTreeSet::new(),
             suspects: BTreeSet::new(),
             postponed: BTreeMap::new(),
+            is_recalling: false,
+            last_moved: 0,
             visiting: 0,
             first_local: 0,
             seen_last: 0,
@@ -161,13 +168,13 @@ impl RemoteBlocks {
     }
 
     /// Returns the change in the store's usage that is not reported yet. Remote messages do not
-    /// count against the limits for files, but their stubs and summaries do. `stored_bytes` are the
-    /// bytes of all messages, or `None` if the store is closed.
+    /// count against the limits for files until their recall begins, but their stubs and summaries
+    /// do. `stored_bytes` are the bytes of all messages, or `None` if the store is closed.
     pub(in crate::file) fn usage_change(&mut self, stored_bytes: Option<u64>) -> Option<i64> {
         let of = |stored: u64| {
             self.local_bytes.cast_signed() - self.live_bytes.min(stored).cast_signed()
         };
-        let bytes = stored_bytes.map_or(0, of);
+        let bytes = stored_bytes.filter(|_| !self.is_recalling).map_or(0, of);
         let change = bytes - std::mem::replace(&mut self.reported_bytes, bytes);
         (change != 0).then_some(change)
     }

@@ -274,6 +274,39 @@ fn old_blocks_leave_the_disk_and_return_with_never() {
 }
 
 #[test]
+fn messages_count_against_the_limits_as_soon_as_their_recall_begins() {
+    let mut stream = Tiered::new();
+    stream.fill(50);
+    stream.bucket.fail(BucketFault::Down);
+    stream.set(|config| set_after(config, "never"));
+    let effects = stream.rig.effects();
+    stream.count(effects);
+    let bytes = stream.rig.state().bytes as i64;
+    assert_eq!(stream.usage, bytes);
+    assert_eq!(stream.killed().usage, bytes);
+}
+
+#[test]
+fn a_block_that_an_erasure_has_recalled_leaves_again_although_the_age_was_raised() {
+    let mut stream = Tiered::new();
+    stream.fill(250);
+    stream.set(|config| set_after(config, "720h"));
+    let stubs = stream.stubs().len();
+    assert!(stubs > 20, "{stubs}");
+
+    // The last remote block returns first.
+    let erased = Vec::from_iter(stream.rig.spans()[..stubs].iter().rev().map(|span| span.0));
+    for number in &erased {
+        assert!(stream.rig.store().erase(seq(*number), &mut TestRandom(1)).unwrap());
+        (0..4).for_each(|_| stream.try_step(0.1).unwrap());
+    }
+    stream.settle();
+    stream.settle();
+    assert_eq!(stream.stubs().len(), stubs);
+    assert!(!erased.iter().any(|number| stream.shows(&format!("<payload {number}>"))));
+}
+
+#[test]
 fn the_mark_stays_until_the_last_block_is_back() {
     let mut stream = Tiered::new();
     stream.fill(50);

@@ -43,6 +43,7 @@ impl FileStore {
             self.enable_remote();
         }
         if let Some(remote) = &mut self.maintenance.remote {
+            remote.is_recalling = remote::age(&self.config).is_none();
             remote.is_changed = true;
             remote.paused_until = Instant::EARLIEST;
             remote.error = None;
@@ -142,13 +143,15 @@ impl FileStore {
         remote.first_local = u32::MAX;
 
         let (stays, newest) = (remote::age(&self.config).is_some(), self.newest_block());
-        let mut local = 0;
+        let last_stub = stubs.last_key_value().map_or(0, |(index, _)| *index);
+        remote.last_moved = if stays { remote.last_moved.max(last_stub) } else { 0 };
+        remote.is_recalling = !stays;
         for (position, block) in self.blocks.iter().enumerate() {
             let index = block.index();
             let stub = if block.file().is_remote() { stubs.remove(&index) } else { None };
             let Some(stub) = stub else {
                 remote.first_local = remote.first_local.min(index);
-                local += usize::from(!block.is_empty());
+                remote.visiting += usize::from(index <= remote.last_moved && !block.is_empty());
                 continue;
             };
             if missing.contains(&stub.name) {
@@ -163,7 +166,6 @@ impl FileStore {
             }
             remote.live_bytes += block.bytes();
             remote.last_seq = block.last().seq;
-            remote.visiting = local;
             kept.push((index, stub));
         }
 

@@ -48,6 +48,11 @@ impl FileStore {
             {
                 continue;
             }
+            // Otherwise a raised age would let erasures and rewrites fill the disk with recalled
+            // blocks.
+            let is_visiting = index <= self.remote_state().last_moved;
+            let age = if is_visiting { 0 } else { age };
+
             // Startup reads the ids in the duplicate window from their blocks.
             let block = &self.blocks[position];
             let is_old = time.saturating_add(age) <= self.now.wall.nanos();
@@ -61,7 +66,7 @@ impl FileStore {
             if early > 0 {
                 let wait = Duration::from_nanos(early.unsigned_abs());
                 next = Some(next.map_or(wait, |next: Duration| next.min(wait)));
-                if early <= age {
+                if early <= age && !is_visiting {
                     break;
                 }
             } else if !self.start_upload(position)? {
