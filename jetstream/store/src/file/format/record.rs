@@ -523,6 +523,23 @@ pub fn find_next(
     None
 }
 
+/// Returns the length and the sequence at the start of an invalid record, unless the length is
+/// impossible. The sequence of a tombstone keeps its marking bit.
+pub(in crate::file) fn claimed_len_and_seq(data: &[u8]) -> Option<(usize, u64)> {
+    let len = (u32_at(data, 0)? & !HEADER_BIT) as usize;
+    let seq = u64::from_le_bytes(*data.get(4..)?.first_chunk()?) & !ERASED_BIT;
+    (EMPTY_RECORD_LEN..=MAX_RECORD_LEN).contains(&len).then_some((len, seq))
+}
+
+/// Whether `data` would begin with a valid record if its length field said `len`.
+pub(in crate::file) fn is_valid_with_len(data: &[u8], len: usize, hash: &NamedHash) -> bool {
+    let fits = (EMPTY_RECORD_LEN..=MAX_RECORD_LEN.min(data.len())).contains(&len);
+    let Some(field) = u32_at(data, 0).filter(|_| fits) else { return false };
+    let mut record = data[..len].to_vec();
+    record[..4].copy_from_slice(&(field & HEADER_BIT | len as u32).to_le_bytes());
+    Record::read(&record, hash).is_ok()
+}
+
 /// The last eight bytes of a block, as index files remember them.
 pub fn trailing_checksum(data: &[u8]) -> Option<Checksum> {
     data.last_chunk().copied()

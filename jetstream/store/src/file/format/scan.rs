@@ -3,12 +3,20 @@
 //! Every record is verified by its checksum. After an invalid record, the scan searches byte by
 //! byte for the next valid one, so that only the corrupt records are lost (the Go server truncates
 //! the block there).
+//!
+//! The checksum's key is no secret, so a publisher can put valid records into a payload. The search
+//! therefore skips the bytes of an invalid record, unless its length or its sequence is destroyed.
 
 use std::ops::Range;
 
 use super::record::{
-    DEPENDENT_TIME, NamedHash, RawRecord, Record, RecordError, RecordKind, RecordRun, find_next,
+    DEPENDENT_TIME, NamedHash, RawRecord, Record, RecordError, RecordKind, RecordRun,
+    claimed_len_and_seq, find_next, is_valid_with_len,
 };
+
+/// The start of an invalid record counts as intact if its sequence is at most this far ahead. Noise
+/// rarely is.
+const MAX_SEQUENCE_STEP: u64 = 1 << 40;
 
 /// An item found by a scan.
 #[derive(Debug)]
@@ -42,17 +50,42 @@ pub(in crate::file) fn scan_verified(
             continue;
         }
 
-        // Stale records in reused disk space have lower sequences than the records before the
-        // corruption, so accept only records that continue the block. Dependent tombstones are
-        // discarded along with the corrupt bytes.
-        let found = find_next(data, at + 1, hash, &|raw| match raw.kind {
-            RecordKind::Tombstone => raw.timestamp != DEPENDENT_TIME,
-            _ => raw.seq > previous,
-        });
-        let end = found.as_ref().map_or(data.len(), |(next, _)| *next);
+        let end = next_after_damage(data, at, previous, hash).unwrap_or(data.len());
         visit(ScanItem::Damage(at..end));
         at = end;
     }
+}
+
+/// Returns the offset of the first valid record after the invalid record at `at`. `previous` is the
+/// highest sequence before that record.
+fn next_after_damage(data: &[u8], mut at: usize, previous: u64, hash: &NamedHash) -> Option<usize> {
+    // Stale records in reused disk space have lower sequences than the records before the
+    // corruption, so accept only records that continue the block. Dependent tombstones are
+    // discarded along with the corrupt bytes.
+    let continues = |raw: &RawRecord| match raw.kind {
+        RecordKind::Tombstone => raw.timestamp != DEPENDENT_TIME,
+        _ => raw.seq > previous,
+    };
+    let search = |from| find_next(data, from, hash, &continues).map(|(offset, _)| offset);
+
+    let mut next = search(at + 1)?;
+    if is_valid_with_len(&data[at..], next - at, hash) {
+        return Some(next);
+    }
+    while at < next
+        && let Some((claimed, seq)) = claimed_len_and_seq(&data[at..])
+        && (1..=MAX_SEQUENCE_STEP).contains(&seq.saturating_sub(previous))
+    {
+        // Either the length is wrong, or the record that was found is a part of a payload.
+        let is_inside = next < at + claimed;
+        let mut flipped = (0..31).map(|bit| claimed ^ (1 << bit));
+        let corrected = flipped.find(|len| is_inside && is_valid_with_len(&data[at..], *len, hash));
+        at += corrected.unwrap_or(claimed);
+        if next < at {
+            next = search(at)?;
+        }
+    }
+    Some(next)
 }
 
 /// If corruption other than a torn write follows the last message of a block, returns the highest
@@ -208,6 +241,49 @@ mod tests {
             let start = (hit as usize - 1) * len;
             assert_eq!(damage.len(), 1, "byte {at}");
             assert_eq!(damage[0], start..start + len, "byte {at}");
+        }
+    }
+
+    #[test]
+    fn records_inside_a_torn_or_corrupt_message_are_not_believed() {
+        let hash = NamedHash::for_block("S", 1);
+        let payload = [&[b'x'; 64][..], &block(&hash, 3..=9), &[b'x'; 64]].concat();
+        let mut good = block(&hash, 1..=1);
+        let start = good.len();
+        for seq in [2, 3] {
+            let kind = RecordKind::Message;
+            let (subject, header) = (b"foo", b"");
+            let outer = NewRecord { seq, timestamp: 1, kind, subject, header, payload: &payload };
+            outer.encode(&mut good, &hash).unwrap();
+        }
+        let len = (good.len() - start) / 2;
+        let (second, end) = (start + len, good.len());
+        good.extend(block(&hash, 4..=4));
+
+        for cut in start + 1..second - 8 {
+            assert_eq!(walk(&good[..cut], &hash).0, [1], "cut at {cut}");
+            let zeros = [&good[..cut], &vec![0; good.len() - cut]].concat();
+            assert_eq!(walk(&zeros, &hash).0, [1], "zeros from {cut}");
+        }
+        for at in start + 22..second {
+            let mut bad = good.clone();
+            bad[at] ^= 1;
+            assert_eq!(walk(&bad, &hash).0, [1, 3, 4], "byte {at}");
+            bad[at + len] ^= 1;
+            let (records, damage) = walk(&bad, &hash);
+            assert_eq!((records, damage.first()), (vec![1, 4], Some(&(start..end))), "byte {at}");
+        }
+    }
+
+    #[test]
+    fn any_wrong_length_loses_only_its_record() {
+        let hash = NamedHash::for_block("S", 1);
+        let good = block(&hash, 1..=5);
+        let len = good.len() / 5;
+        for wrong in (0..600).chain([1 << 20, u32::MAX]).filter(|it| *it as usize != len) {
+            let mut bad = good.clone();
+            bad[len..len + 4].copy_from_slice(&wrong.to_le_bytes());
+            assert_eq!(walk(&bad, &hash).0, [1, 3, 4, 5], "{wrong}");
         }
     }
 
