@@ -112,9 +112,8 @@ impl Consumer {
         if due > turn.now.steady {
             return Some(due);
         }
+        let is_used = self.has_waiting_requests();
         self.check_waiting(turn.interest, turn.now.steady, true);
-        let has_just_waited = self.mode.pull().is_some_and(|pull| pull.last_used() > last_used);
-        let is_used = has_just_waited || self.has_waiting_requests();
         is_used.then(|| turn.now.steady.saturating_add(threshold))
     }
 

@@ -289,6 +289,10 @@ impl PullState {
             outbox.send_status(request.reply.clone(), header);
         };
 
+        // A waiting request is use. Nothing shows when its client left, so it counts until now.
+        if !self.waiting.is_empty() {
+            self.last_used = now;
+        }
         let mut absent = Vec::new();
         let withdrawn = self.withdrawn.as_mut().map(|it| std::mem::take(&mut it.queued));
         self.waiting.retain(|request| {
@@ -304,10 +308,6 @@ impl PullState {
                 return false;
             }
             if request.has_expired(now) {
-                // A client that has waited until now has used the consumer until now.
-                if has_interest {
-                    self.last_used = now;
-                }
                 send(request, ended(request, "408 Request Timeout"));
                 return false;
             }
@@ -396,6 +396,7 @@ impl PullState {
             }
             match self.validate_front(turn, size, backlog, cx).ok_or(Stall::Idle)? {
                 Verdict::Serve => {
+                    self.last_used = turn.now.steady;
                     return self.serve_front(size, turn.now.steady, cx.config).ok_or(Stall::Idle);
                 }
                 Verdict::Wait => return Err(Stall::BackedUp),
@@ -408,6 +409,7 @@ impl PullState {
                 }
                 Verdict::End(status) => {
                     let request = self.waiting.remove_front().ok_or(Stall::Idle)?;
+                    self.last_used = turn.now.steady;
                     match status {
                         Some(status) => {
                             cx.outbox.send_status(request.reply.clone(), ended(&request, status))
@@ -432,7 +434,6 @@ impl PullState {
 
         let request = self.waiting.front()?;
         if request.has_expired(now.steady) {
-            self.last_used = now.steady;
             return Some(Verdict::End(Some("408 Request Timeout")));
         }
 

@@ -53,6 +53,31 @@ fn inactivity_counts_from_the_expiry_of_the_last_request() {
 }
 
 #[test]
+fn inactivity_counts_from_the_end_of_a_waiting_request_whatever_ends_it() {
+    for (seconds, end) in (1..=12).flat_map(|it| [(it, "left"), (it, "served"), (it, "too large")])
+    {
+        let mut fixture = Fixture::new(pull(|config| {
+            ephemeral(config);
+            config.ack_policy = AckPolicy::None;
+            config.max_ack_pending = 0;
+        }));
+        let max_bytes = u8::from(end == "too large");
+        let request = format!(r#"{{"batch":1,"max_bytes":{max_bytes},"expires":{}}}"#, 60 * SECOND);
+        fixture.pull("inbox", &request);
+        (0..seconds * 10).for_each(|_| fixture.advance_millis(100));
+        if end == "left" {
+            fixture.deaf.0.borrow_mut().insert(b"inbox".to_vec());
+        } else {
+            fixture.publish_many(1);
+        }
+        (0..49).for_each(|_| fixture.advance_millis(100));
+        assert!(!asks_to_be_deleted(&fixture), "{end} after {seconds} s");
+        (0..75).for_each(|_| fixture.advance_millis(100));
+        assert!(asks_to_be_deleted(&fixture), "{end} after {seconds} s");
+    }
+}
+
+#[test]
 fn push_consumer_is_not_deleted_as_inactive_while_it_has_a_subscriber() {
     let mut fixture = Fixture::new(push(|config| {
         ephemeral(config);
