@@ -447,6 +447,25 @@ fn a_user_expires_at_the_time_set_by_the_callout() {
     user.expect_close();
 }
 
+/// The libraries for JWTs omit a limit of 0.
+#[test]
+fn a_limit_of_zero_from_the_callout_allows_no_subscription() {
+    let issuer = KeyPair::new_account();
+    let server = server(&issuer, "");
+    let mut service = Service::new(&server, issuer, AUTH);
+    let mut user = server.connect();
+    user.reply_to_pings();
+    user.send(connect_line(""));
+    let requested = service.next();
+    service.grant(&requested, |claims| {
+        claims.base.audience = "APP".to_owned();
+        claims.user.max_subscriptions = 0;
+    });
+    user.until_pong();
+    user.send("SUB news 1\r\n");
+    user.expect_error("maximum subscriptions exceeded");
+}
+
 #[test]
 fn commands_after_connect_wait_for_the_response() {
     let issuer = KeyPair::new_account();

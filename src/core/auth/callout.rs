@@ -32,6 +32,8 @@ pub struct CalloutTarget {
     pub proxy_required: bool,
     /// The connection came through a trusted proxy.
     pub trusted_proxy: bool,
+    /// When the JWT that the client has presented expires, in seconds since the epoch.
+    pub expires: Option<i64>,
 }
 
 impl Policy {

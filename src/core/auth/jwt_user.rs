@@ -173,6 +173,7 @@ pub(crate) fn decide(
             kind: attempt.kind,
             proxy_required: claims.user.proxy_required,
             trusted_proxy,
+            expires: (claims.base.expires != 0).then_some(claims.base.expires),
         });
     }
 

@@ -549,6 +549,7 @@ impl Authenticator {
                 kind: attempt.kind,
                 proxy_required: false,
                 trusted_proxy,
+                expires: None,
             });
         }
         if !self.required_for(attempt.kind) {

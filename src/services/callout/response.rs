@@ -296,13 +296,6 @@ pub(crate) fn place(
     }
 
     let range = times::allows_time(&claims.user, now).unwrap_or(None);
-    // An omitted limit is decoded as 0. Services may omit both limits, because earlier servers
-    // ignored the limits.
-    for limit in [&mut claims.user.max_subscriptions, &mut claims.user.max_payload] {
-        if *limit == 0 {
-            *limit = nats_base::jwt::user::UNLIMITED;
-        }
-    }
     claims.user.bearer_token = false;
 
     let none = Trust::default();

@@ -419,7 +419,7 @@ impl Thread {
     }
 
     /// Puts the user into the account, which may have to be fetched first.
-    fn place(&mut self, reply: &[u8], claims: UserClaims, placement: String) {
+    fn place(&mut self, reply: &[u8], mut claims: UserClaims, placement: String) {
         let server = self.server();
         let with_claims = self.pending.get(reply).is_some_and(|pending| {
             matches!(pending.ask.callout_target.policy, Policy::Account(..))
@@ -446,6 +446,12 @@ impl Thread {
         let Some(pending) = self.pending.remove(reply) else { return };
         if pending.ask.client.egress.is_closed() {
             return;
+        }
+        // The service cannot extend the life of the JWT that the client has presented.
+        if let Some(presented) = pending.ask.callout_target.expires
+            && (claims.base.expires == 0 || presented < claims.base.expires)
+        {
+            claims.base.expires = presented;
         }
         let placed = match account {
             Some(account) if is_loaded => {

@@ -122,6 +122,30 @@ fn user_info_shows_the_name_from_the_jwt_that_the_client_presented() {
 }
 
 #[test]
+fn a_callout_user_expires_with_the_jwt_that_the_client_presented() {
+    let mut world = world(|_, _| {});
+    let expiring = world.auth.user_with(|claims| {
+        claims.user.bearer_token = true;
+        claims.base.expires = now() + 5;
+    });
+    world.sentinel = expiring.jwt;
+    let users = [0, now() + 3600].map(|expires| {
+        let wire = world.login("secret");
+        let requested = world.service.next();
+        let mut claims = UserClaims::new(&requested.request.user_nkey);
+        claims.base.expires = expires;
+        let jwt = claims.encode(&world.app.key, now()).expect("claims");
+        let response = AuthorizationResponse { jwt, ..world.service.response(&requested) };
+        world.service.respond(&requested, &response);
+        wire
+    });
+    for mut user in users {
+        user.until_pong();
+        user.expect_error("User Authentication Expired");
+    }
+}
+
+#[test]
 fn a_refused_client_is_not_told_the_reason() {
     let mut world = world(|_, _| {});
     let mut wire = world.login("x");

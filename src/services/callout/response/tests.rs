@@ -228,7 +228,7 @@ fn the_user_has_the_permissions_and_limits_of_its_token() {
     let user = place(claims, account, &ARRIVAL, "AUTH", now).ok().unwrap();
     assert!(user.permissions.as_ref().is_some_and(|p| p.may_publish(b"x") && !p.may_publish(b"y")));
     let token = user.token.unwrap();
-    assert_eq!((token.max_subscriptions, token.max_payload), (1, -1));
+    assert_eq!((token.max_subscriptions, token.max_payload), (1, 0));
     assert_eq!(token.valid_for, Some(std::time::Duration::from_secs(10)));
 }
 
