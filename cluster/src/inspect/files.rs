@@ -105,6 +105,7 @@ fn files_below(
 fn check(disk: &dyn Disk, owner: Owner<'_>, dir: &Path, path: &Path) -> io::Result<Verdict> {
     let below = path.strip_prefix(dir).unwrap_or(path);
     let parts: Vec<&str> = below.iter().filter_map(|part| part.to_str()).collect();
+    let is_remote_state = below.starts_with(STATE_DIR);
     let is_block = |file: &str| {
         let number = file.strip_suffix(".blk").or_else(|| file.strip_suffix(".key"));
         number.is_some_and(|number| number.parse::<u32>().is_ok())
@@ -123,11 +124,13 @@ fn check(disk: &dyn Disk, owner: Owner<'_>, dir: &Path, path: &Path) -> io::Resu
         (Owner::Nobody, _) if below == Path::new(jetstream_disk::LOCK_FILE) => {
             Verdict::Unchecked("it has no content")
         }
-        (Owner::Nobody, [STATE_DIR, "deleted", file]) if !file.ends_with(".tmp") => {
+        (Owner::Nobody, [_, _, "deleted", file]) if is_remote_state && !file.ends_with(".tmp") => {
             Verdict::of(SideFile::Remote.decode(&disk.read(path)?).is_ok())
         }
-        (Owner::Nobody, [STATE_DIR, "owners.json"]) => Verdict::NO_CHECKSUM,
-        (Owner::Nobody, [STATE_DIR, "adopt"]) => Verdict::Unchecked("only its presence matters"),
+        (Owner::Nobody, [_, _, "owners.json"]) if is_remote_state => Verdict::NO_CHECKSUM,
+        (Owner::Nobody, [_, _, "adopt"]) if is_remote_state => {
+            Verdict::Unchecked("only its presence matters")
+        }
         (Owner::Nobody, [SCRATCH_DIR, "remote", _]) => {
             Verdict::Unchecked("a download from remote storage, which startup removes")
         }

@@ -42,7 +42,13 @@ fn is_supported(level: &[u8]) -> bool {
 pub fn required_by_stream(config: &StreamConfig) -> u32 {
     if remote::is_requested(config) {
         REMOTE_LEVEL
-    } else if config.allow_batched {
+    } else {
+        required_without_remote_storage(config)
+    }
+}
+
+pub(crate) fn required_without_remote_storage(config: &StreamConfig) -> u32 {
+    if config.allow_batched {
         4
     } else if config.allow_msg_counter
         || config.allow_atomic

@@ -5,11 +5,15 @@
 
 use crate::config::{RetentionPolicy, StorageType, StreamConfig};
 use crate::level::{self, REQUIRED_LEVEL};
+use jetstream_util::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Metadata key: a positive duration such as `24h`, or `never`.
 pub const REMOTE_AFTER: &str = "remote_after";
+/// Metadata that the server adds when the age rises: the time, in nanoseconds since the epoch, up to
+/// which blocks were due to leave by then.
+const DUE_UNTIL: &str = "_nats.remote.due_until";
 /// The required level of a marked stream, which is far above that of any server.
 pub const REMOTE_LEVEL: u32 = 100_500;
 
@@ -64,6 +68,39 @@ pub fn recalls(old: &StreamConfig, new: &StreamConfig) -> bool {
     age(old).is_some() && age(new).is_none()
 }
 
+/// Returns the time up to which a stream's blocks leave the disk regardless of their age.
+pub fn due_until(config: &StreamConfig) -> Option<Timestamp> {
+    config.metadata.get(DUE_UNTIL)?.parse().ok().map(Timestamp::from_nanos)
+}
+
+/// Records in an updated configuration which blocks were due under the `old` one. Otherwise a higher
+/// age would keep them on the disk of a new replica, with no check that they fit.
+pub fn keep_due_blocks(old: &StreamConfig, new: &mut StreamConfig, now: Timestamp) {
+    match (age(old), age(new)) {
+        (Some(before), Some(after)) if before < after => {
+            let until = due_until(old).into_iter().fold(now.saturating_sub(before), Ord::max);
+            new.metadata.insert(DUE_UNTIL, &until.nanos().to_string());
+        }
+        (Some(_), Some(_)) => {}
+        _ => new.metadata.remove(DUE_UNTIL),
+    }
+}
+
+/// Returns a configuration for a backup. A backup has all messages, so it needs no mark, which would
+/// keep the restored stream offline on other servers. See [`mark_restored`].
+pub fn for_backup(mut config: StreamConfig) -> StreamConfig {
+    if is_marked(&config) {
+        let required = level::required_without_remote_storage(&config);
+        level::set_required(&mut config.metadata, required);
+    }
+    config
+}
+
+/// Removes the setting from the metadata of a configuration in JSON.
+pub fn remove_setting(metadata: &mut serde_json::Map<String, serde_json::Value>) {
+    metadata.retain(|key, _| ![REMOTE_AFTER, DUE_UNTIL].contains(&key.as_str()));
+}
+
 /// Marks a stream that `has_remote_blocks`. Otherwise removes the mark, unless the stream asks for
 /// remote storage.
 pub fn set_mark(config: &mut StreamConfig, has_remote_blocks: bool) {
@@ -85,7 +122,9 @@ pub fn mark_restored(config: &mut StreamConfig) {
 /// application that declares its stream would recall the stream's history.
 pub fn keep_setting(stored: &StreamConfig, requested: &mut StreamConfig) {
     if age(stored).is_some() || RemoteAfter::of(stored) == Some(RemoteAfter::Never) {
-        crate::policy::keep_omitted(&stored.metadata, &mut requested.metadata, &[REMOTE_AFTER]);
+        requested.metadata.remove(DUE_UNTIL);
+        let keys = [REMOTE_AFTER, DUE_UNTIL];
+        crate::policy::keep_omitted(&stored.metadata, &mut requested.metadata, &keys);
     }
 }
 

@@ -65,7 +65,7 @@ impl RemoteStorage {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "the object {} is missing; is the url right?",
+            "the object {} is missing, so the url may be wrong",
             owner.marker()
         )))
     }

@@ -21,7 +21,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The directory in a store directory that has the ids of its objects, and its deleted streams.
-pub const STATE_DIR: &str = ".remote";
+///
+/// It is in the global account's directory, because a single Go server fails its health check for
+/// any entry of the store directory that is no account.
+pub const STATE_DIR: &str = "$G/.remote";
 /// The pause between two rounds of housekeeping. A round that deletes anything costs a listing.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a download that waits for room is tried again.

@@ -48,6 +48,9 @@ fn detach(point: &mut Point, name: &str) {
     for setting in CONNECTING_SETTINGS.into_iter().chain(TIMED_SETTINGS) {
         point.config.remove(setting);
     }
+    if let Some(Value::Object(metadata)) = point.config.get_mut("metadata") {
+        jetstream_api::remote::remove_setting(metadata);
+    }
     point.config.insert("name".into(), name.into());
     point.config.insert("retention".into(), "limits".into());
     point.consumers.clear();

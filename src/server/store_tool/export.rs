@@ -164,8 +164,8 @@ fn write_backup(
     }
     file.sync_data().map_err(failed)?;
 
-    let config =
-        serde_json::to_value(stream.config()).map_err(|it| Error::Unreadable(it.into()))?;
+    let config = jetstream_api::remote::for_backup(stream.config().clone());
+    let config = serde_json::to_value(config).map_err(|it| Error::Unreadable(it.into()))?;
     let manifest = format!("{:#}\n", json!({"config": config, "state": state}));
     RealDisk
         .write_atomic(&dir.join(MANIFEST), manifest.as_bytes(), Durability::Synced)

@@ -107,6 +107,7 @@ impl<'a> StreamApi<'a> {
         let old = cx.planned_stream(account, stream)?;
         let before = &old.stream.config;
 
+        remote::keep_due_blocks(before, &mut config, cx.now.wall);
         if remote::recalls(before, &config) && recalls.poll_room(&old, lists, cx)?.is_pending() {
             return Ok(Poll::Pending);
         }

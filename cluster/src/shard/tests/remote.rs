@@ -272,6 +272,22 @@ fn simultaneous_recalls_cannot_count_on_the_same_room() {
 }
 
 #[test]
+fn a_higher_age_keeps_no_old_block_on_a_new_replica() {
+    let mut site = Site::new(3, &[0, 1, 2]);
+    site.offload();
+    site.update("S", json!({ "num_replicas": 1 }));
+    site.work(5);
+    site.update("S", after("1000h"));
+    // An application that declares its stream sends neither key.
+    site.update("S", json!({ "num_replicas": 3, "metadata": {} }));
+    site.work(10);
+    assert_eq!(site.hosts("S").len(), 3);
+    for server in 0..3 {
+        assert!(site.remote(server).blocks > 0, "{:?}", site.remote(server));
+    }
+}
+
+#[test]
 fn the_replay_of_a_removed_remote_message_needs_no_bucket() {
     let mut site = Site::new(3, &[0, 1, 2]);
     site.offload();

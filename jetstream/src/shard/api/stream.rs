@@ -107,7 +107,8 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         let consumers = entry.consumers.configs();
         let now = cx.now;
         let planner = cx.catalog.planner(request.account);
-        let config = planner.assign_update(old, consumers, &body.config, body.pedantic)?;
+        let mut config = planner.assign_update(old, consumers, &body.config, body.pedantic)?;
+        jetstream_api::remote::keep_due_blocks(old, &mut config, now.wall);
         if jetstream_api::remote::recalls(old, &config)
             && let Err(error) = entry.check_recall(cx)
         {

@@ -713,7 +713,7 @@ fn add_snapshot(
 
     cx.snapshots.by_id.insert(id, Box::new(snapshot));
     cx.ready.push(RunnableTask::Snapshot(id));
-    Ok(SnapshotStarted { config, state: taken.state })
+    Ok(SnapshotStarted { config: jetstream_api::remote::for_backup(config), state: taken.state })
 }
 
 /// Chunks of an archive, and the error that ended the reading, if any.

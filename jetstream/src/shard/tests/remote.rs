@@ -127,7 +127,8 @@ fn during_an_outage_gets_fail_temporarily_and_a_consumer_waits() {
 #[test]
 fn a_backup_has_the_remote_messages() {
     let mut server = RemoteBench::cold(1 << 30);
-    server.bench.start_snapshot("S", "");
+    let started = server.bench.start_snapshot("S", "");
+    assert_eq!(started["config"]["metadata"]["_nats.req.level"], "0", "any server can restore it");
     server.pass(10, 20);
     let archive = server.bench.rest_of_snapshot();
 

@@ -71,7 +71,7 @@ pub(in crate::file) struct RemoteBlocks {
     /// Whether all blocks are to return, so that their messages count against the limits already.
     pub is_recalling: bool,
     /// The highest block that has been remote since the store was opened or last recalled. A local
-    /// block up to this number is *visiting*, and leaves again whatever its age.
+    /// block up to this number is *visiting*: it was recalled for a while.
     pub last_moved: u32,
     /// The number of visiting blocks.
     pub visiting: usize,

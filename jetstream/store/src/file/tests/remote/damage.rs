@@ -67,7 +67,7 @@ fn a_replica_finds_a_missing_object_without_a_reader_and_takes_the_messages_back
 fn a_wrong_bucket_or_a_garbling_proxy_loses_nothing() {
     let (mut stream, ..) = cold(|_| {});
     let objects = std::mem::take(&mut stream.bucket.0.lock().objects);
-    for cause in ["is the url right", "other bytes"] {
+    for cause in ["the url may be wrong", "other bytes"] {
         let error = stream.patiently(|store| store.load(seq(15))).unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");
         stream.bucket.0.lock().objects.extend(objects.clone());

@@ -132,7 +132,7 @@ fn a_copy_of_the_files_deletes_nothing_until_it_adopts_the_objects() {
     let objects = original.bucket.blocks();
 
     // The simulated disk has no inodes, so the recorded place is changed instead.
-    let owners = store_dir().join(".remote/owners.json");
+    let owners = store_dir().join("$G/.remote/owners.json");
     let mut copy = clone_of(&original);
     let text = String::from_utf8(copy.rig.disk.read(&owners).unwrap()).unwrap();
     jetstream_disk::write_new(
@@ -149,7 +149,7 @@ fn a_copy_of_the_files_deletes_nothing_until_it_adopts_the_objects() {
     assert!(copy.remote.warnings.lock().iter().any(|text| text.contains("copied or moved")));
     assert_eq!(original.restarted().replay().len(), 50);
 
-    jetstream_disk::write_new(&copy.rig.disk, &store_dir().join(".remote/adopt"), b"").unwrap();
+    jetstream_disk::write_new(&copy.rig.disk, &store_dir().join("$G/.remote/adopt"), b"").unwrap();
     copy.settle();
     copy.settle();
     assert_eq!(copy.bucket.blocks(), [""; 0]);

@@ -290,7 +290,11 @@ fn messages_count_against_the_limits_as_soon_as_their_recall_begins() {
 fn a_block_that_an_erasure_has_recalled_leaves_again_although_the_age_was_raised() {
     let mut stream = Tiered::new();
     stream.fill(250);
-    stream.set(|config| set_after(config, "720h"));
+    let (old, now) = (stream.rig.config.clone(), stream.rig.time().wall);
+    stream.set(|config| {
+        set_after(config, "720h");
+        jetstream_api::remote::keep_due_blocks(&old, config, now);
+    });
     let stubs = stream.stubs().len();
     assert!(stubs > 20, "{stubs}");
 

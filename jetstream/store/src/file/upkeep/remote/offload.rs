@@ -29,6 +29,7 @@ impl FileStore {
             return Ok(None);
         };
         let age = i64::try_from(age.as_nanos()).unwrap_or(i64::MAX);
+        let due_until = remote::due_until(&self.config).map_or(i64::MIN, |time| time.nanos());
         let (first_local, now) = (self.remote_state().first_local, self.now.steady);
         let start = self.blocks.partition_point(|block| block.index() < first_local);
 
@@ -48,10 +49,7 @@ impl FileStore {
             {
                 continue;
             }
-            // Otherwise a raised age would let erasures and rewrites fill the disk with recalled
-            // blocks.
-            let is_visiting = index <= self.remote_state().last_moved;
-            let age = if is_visiting { 0 } else { age };
+            let age = if time <= due_until { 0 } else { age };
 
             // Startup reads the ids in the duplicate window from their blocks.
             let block = &self.blocks[position];
@@ -66,7 +64,7 @@ impl FileStore {
             if early > 0 {
                 let wait = Duration::from_nanos(early.unsigned_abs());
                 next = Some(next.map_or(wait, |next: Duration| next.min(wait)));
-                if early <= age && !is_visiting {
+                if early <= age {
                     break;
                 }
             } else if !self.start_upload(position)? {
