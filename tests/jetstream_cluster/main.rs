@@ -34,6 +34,7 @@ mod operator;
 mod peers;
 mod policies;
 mod recorded;
+mod recorded_features;
 mod redelivery;
 mod reload;
 mod remote;

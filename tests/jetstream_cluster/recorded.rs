@@ -11,6 +11,8 @@ use std::process::Command;
 use support::harness::{Client, Cluster, Layout, error_code, eventually};
 use support::mqtt_wire::{Device, Hello, text};
 
+/// The releases whose archives have the results of the release itself.
+const RELEASES: [&str; 2] = ["0.4", "0.5"];
 const NO_MESSAGE_FOUND: u64 = 10037;
 const SYNC_INTERVAL: &str = "sync_interval: \"1h\"";
 /// These describe the running server, and so change with each release.
@@ -29,57 +31,61 @@ const OPTIONAL_FILES: [&str; 9] = [
 ];
 
 #[test]
-fn consumer_logs_and_summaries_of_version_0_4_are_read() {
-    goes_on("0.4/files", 1, "");
+fn consumer_logs_and_summaries_of_each_release_are_read() {
+    goes_on("files", 1, "");
 }
 
 #[test]
 #[ignore = "long"]
-fn encrypted_consumer_logs_and_summaries_of_version_0_4_are_read() {
-    goes_on("0.4/files-encrypted", 1, "key: secret");
+fn encrypted_consumer_logs_and_summaries_of_each_release_are_read() {
+    goes_on("files-encrypted", 1, "key: secret");
 }
 
 #[test]
 #[ignore = "long"]
-fn sequences_that_version_0_4_has_reserved_are_skipped_after_a_power_loss() {
-    goes_on("0.4/interval", 1, SYNC_INTERVAL);
+fn sequences_that_a_release_has_reserved_are_skipped_after_a_power_loss() {
+    goes_on("interval", 1, SYNC_INTERVAL);
 }
 
 #[test]
 #[ignore = "long"]
-fn a_cluster_of_version_0_4_with_a_sync_interval_recovers_from_a_power_loss() {
-    goes_on("0.4/interval-cluster", 3, SYNC_INTERVAL);
+fn a_cluster_of_each_release_with_a_sync_interval_recovers_from_a_power_loss() {
+    goes_on("interval-cluster", 3, SYNC_INTERVAL);
 }
 
 #[test]
 #[ignore = "long"]
-fn a_repair_that_version_0_4_has_begun_is_completed() {
-    goes_on("0.4/lost", 3, "");
+fn a_repair_that_a_release_has_begun_is_completed() {
+    goes_on("lost", 3, "");
 }
 
 #[test]
 #[ignore = "long"]
-fn a_refill_that_version_0_4_has_begun_is_completed() {
-    goes_on("0.4/refilling", 3, "");
+fn a_refill_that_a_release_has_begun_is_completed() {
+    goes_on("refilling", 3, "");
 }
 
 #[test]
 #[ignore = "long"]
-fn a_scale_down_that_version_0_4_has_begun_is_completed() {
-    goes_on("0.4/last-log", 3, "");
+fn a_scale_down_that_a_release_has_begun_is_completed() {
+    goes_on("last-log", 3, "");
 }
 
 #[test]
 #[ignore = "long"]
-fn a_stream_that_version_0_4_has_started_empty_is_usable() {
-    goes_on("0.4/emptied", 3, "");
+fn a_stream_that_a_release_has_started_empty_is_usable() {
+    goes_on("emptied", 3, "");
 }
 
 #[test]
 #[ignore = "long"]
-fn mqtt_5_sessions_of_version_0_4_keep_their_packet_ids_and_their_shared_backlog() {
-    let expected = read_expected("0.4/mqtt");
-    let mut server = unpack("0.4/mqtt", Layout::of(1));
+fn mqtt_5_sessions_of_each_release_keep_their_packet_ids_and_their_shared_backlog() {
+    archives("mqtt").for_each(|name| resume_sessions(&name));
+}
+
+fn resume_sessions(name: &str) {
+    let expected = read_expected(name);
+    let mut server = unpack(name, Layout::of(1));
     start(&mut server);
     expect_streams(&server, &expected["streams"]);
 
@@ -124,20 +130,20 @@ fn mqtt_5_sessions_of_version_0_4_keep_their_packet_ids_and_their_shared_backlog
 }
 
 #[test]
-fn every_point_of_a_repository_of_version_0_4_is_restored() {
-    restore_every_point("0.4/backup-plain", &[]);
+fn every_point_of_a_repository_of_each_release_is_restored() {
+    restore_every_point("backup-plain", &[]);
 }
 
 #[test]
 #[ignore = "long"]
-fn every_point_of_an_encrypted_repository_of_version_0_4_is_restored() {
-    restore_every_point("0.4/backup-encrypted", &["--key-file", "backup.key"]);
+fn every_point_of_an_encrypted_repository_of_each_release_is_restored() {
+    restore_every_point("backup-encrypted", &["--key-file", "backup.key"]);
 }
 
 #[test]
 #[ignore = "long"]
-fn every_point_that_version_0_4_has_saved_from_a_go_server_is_restored() {
-    restore_every_point("0.4/backup-of-go", &[]);
+fn every_point_that_a_release_has_saved_from_a_go_server_is_restored() {
+    restore_every_point("backup-of-go", &[]);
 }
 
 /// Returns what the release has shown after it opened an archive.
@@ -153,7 +159,17 @@ pub fn expect_streams(cluster: &Cluster, expected: &Value) {
     eventually("the recorded streams", || compare("", &observe(&mut client)?, expected));
 }
 
+/// Returns the name of an archive in each of [`RELEASES`].
+pub fn archives(name: &str) -> impl Iterator<Item = String> {
+    RELEASES.into_iter().map(move |release| format!("{release}/{name}"))
+}
+
 fn goes_on(name: &str, size: usize, jetstream: &str) {
+    archives(name).for_each(|name| archive_goes_on(&name, size, jetstream));
+}
+
+fn archive_goes_on(name: &str, size: usize, jetstream: &str) {
+    println!("{name}");
     let expected = read_expected(name);
     let mut cluster = unpack(name, Layout { jetstream: jetstream.to_owned(), ..Layout::of(size) });
     start(&mut cluster);
@@ -180,6 +196,11 @@ fn goes_on(name: &str, size: usize, jetstream: &str) {
 }
 
 fn restore_every_point(name: &str, key: &[&str]) {
+    archives(name).for_each(|name| restore_points_of(&name, key));
+}
+
+fn restore_points_of(name: &str, key: &[&str]) {
+    println!("{name}");
     let dir = tempfile::tempdir().expect("a directory");
     let mut tar = Command::new("tar");
     tar.arg("-xzf").arg(data_file(&format!("{name}.tar.gz"))).current_dir(dir.path());

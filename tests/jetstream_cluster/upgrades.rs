@@ -1,7 +1,7 @@
 //! Starting on the store directories of earlier releases. `data/README.md` says what is in them.
 
 use crate::mqtt::connect;
-use crate::recorded::{expect_streams, read_expected};
+use crate::recorded::{archives, expect_streams, read_expected};
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -97,27 +97,26 @@ fn a_killed_cluster_of_version_0_3_recovers() {
 }
 
 #[test]
-fn a_store_closed_by_version_0_4_is_usable() {
-    is_unchanged_and_goes_on("0.4/stopped", Layout::of(1));
+fn a_store_closed_by_a_later_release_is_usable() {
+    is_unchanged_and_goes_on("stopped", 1, "");
 }
 
 #[test]
 #[ignore = "long"]
-fn a_version_0_4_store_recovers_from_a_power_loss_using_its_journal() {
-    is_unchanged_and_goes_on("0.4/power-loss", Layout::of(1));
+fn a_later_releases_store_recovers_from_a_power_loss_using_its_journal() {
+    is_unchanged_and_goes_on("power-loss", 1, "");
 }
 
 #[test]
 #[ignore = "long"]
-fn an_encrypted_store_of_version_0_4_recovers_after_a_power_loss() {
-    let layout = Layout { jetstream: "key: secret".to_owned(), ..Layout::of(1) };
-    is_unchanged_and_goes_on("0.4/encrypted", layout);
+fn an_encrypted_store_of_a_later_release_recovers_after_a_power_loss() {
+    is_unchanged_and_goes_on("encrypted", 1, "key: secret");
 }
 
 #[test]
 #[ignore = "long"]
-fn a_killed_cluster_of_version_0_4_recovers() {
-    is_unchanged_and_goes_on("0.4/cluster", Layout::of(3));
+fn a_killed_cluster_of_a_later_release_recovers() {
+    is_unchanged_and_goes_on("cluster", 3, "");
 }
 
 pub fn data_file(name: &str) -> PathBuf {
@@ -147,12 +146,16 @@ pub fn start(cluster: &mut Cluster) {
     }
 }
 
-/// Like [`goes_on`], for an archive with the results of its release.
-fn is_unchanged_and_goes_on(name: &str, layout: Layout) {
-    let mut cluster = unpack(name, layout);
-    start(&mut cluster);
-    expect_streams(&cluster, &read_expected(name)["streams"]);
-    goes_on(cluster);
+/// Like [`goes_on`], for the archives with the results of their releases.
+fn is_unchanged_and_goes_on(name: &str, size: usize, jetstream: &str) {
+    for name in archives(name) {
+        println!("{name}");
+        let layout = Layout { jetstream: jetstream.to_owned(), ..Layout::of(size) };
+        let mut cluster = unpack(&name, layout);
+        start(&mut cluster);
+        expect_streams(&cluster, &read_expected(&name)["streams"]);
+        goes_on(cluster);
+    }
 }
 
 fn goes_on(mut cluster: Cluster) {

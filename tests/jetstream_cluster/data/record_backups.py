@@ -49,11 +49,13 @@ def save_points(binary: Path, servers: Servers, client: Client, long_chain: int)
 def check_objects(repository: Path, is_encrypted: bool, is_from_go: bool) -> None:
     objects = [path for path in repository.rglob("*") if path.is_file()]
     assert {path.read_bytes()[:9] for path in objects} == {b"NATSBKP1e" if is_encrypted else b"NATSBKP1p"}
-    # Without fingerprints, the later points of a chain come from partial snapshots.
-    assert any(path.suffix == ".fingerprints" for path in objects) == is_from_go
+    # Only the first copy has fingerprints, unless the later points of a chain cannot come from partial snapshots.
+    fingerprints = list(repository.glob("LONG.*/*/data/*.fingerprints"))
+    assert (len(fingerprints) > 1) == is_from_go, fingerprints
     if not is_from_go:
         # Each point of LONG has added one segment, so a further object is a list.
-        assert len(list(repository.glob("LONG.*/*/data/*"))) > len(list(repository.glob("LONG.*/*/points/*")))
+        segments = len(list(repository.glob("LONG.*/*/data/*"))) - len(fingerprints)
+        assert segments > len(list(repository.glob("LONG.*/*/points/*")))
 
 
 def restore(binary: Path, archive: Path, point: Json) -> Json:

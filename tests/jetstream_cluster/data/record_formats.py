@@ -19,6 +19,7 @@ KEY = "key: secret"
 INTERVAL = 'sync_interval: "1h"'
 SIDE_FILE = b"\xffSF\x01"
 CHANGE_RECORD = b"\xffCH\x01"
+CHECKSUM_MARK = b"\x80\x00CK"
 STREAM_END_TAG, RUN_TAG, LOG_VERSION_TAG = 1, 2, 3
 
 
@@ -42,7 +43,8 @@ def varints(data: bytes) -> Iterator[int]:
 
 def tags(servers: Servers, consumer: str) -> dict[int, int]:
     """Returns the first value of each tag in an `o.dat` (jetstream/consumer/src/store/codec.rs)."""
-    numbers = list(varints(require(servers, f"{consumer}/o.dat", b"\x16\x02")[0]))[6:]
+    state = require(servers, f"{consumer}/o.dat", b"\x16\x02")[0]
+    numbers = list(varints(state.partition(CHECKSUM_MARK)[0]))[6:]
     numbers = numbers[2 + 3 * numbers[0] :] if numbers[0] else numbers[1:]
     numbers = numbers[1 + 2 * numbers[0] :]
     found = {}

@@ -15,8 +15,11 @@ class Device:
 
     def __init__(self, port: int, name: str, properties: bytes = NEVER_EXPIRES) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=30)
-        self.send(CONNECT, text("MQTT") + b"\5\0\0\0" + bytes([len(properties)]) + properties + text(name))
+        self.connect(name, properties)
         assert self.receive()[1] == 0
+
+    def connect(self, name: str, properties: bytes) -> None:
+        self.send(CONNECT, text("MQTT") + b"\5\0\0\0" + bytes([len(properties)]) + properties + text(name))
 
     def send(self, first: int, body: bytes) -> None:
         self.socket.sendall(bytes([first, len(body)]) + body)
