@@ -104,6 +104,8 @@ impl Round<'_> {
         let mut names = BTreeSet::new();
         for &owner in &self.owners.present {
             let entries = self.storage.options.objects.list(&owner.folder(folder))?;
+            // A directory that is absent, or not mounted, lists as empty.
+            self.storage.check_bucket(owner)?;
             names.extend(entries.iter().filter_map(|it| ObjectName::listed(owner, folder, it)));
         }
         Ok(names)

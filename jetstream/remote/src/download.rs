@@ -38,8 +38,11 @@ impl RemoteStorage {
     ) -> io::Result<bool> {
         let (bytes, is_damaged) = self.fetch(stub, &(*start..*end))?;
         let disk = self.options.disk.as_ref();
-        let write = || write_new(disk, &self.cache_file(*file), &bytes);
-        let mut written = disk.create_dir_all(&self.cache_dir()).and_then(|()| write());
+        let write = || {
+            disk.create_dir_all(&self.cache_dir())?;
+            write_new(disk, &self.cache_file(*file), &bytes)
+        };
+        let mut written = write();
         if written.as_ref().is_err_and(is_full) {
             self.empty_cache();
             written = write();

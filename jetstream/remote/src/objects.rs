@@ -75,12 +75,16 @@ impl ObjectStore for DirectoryObjects {
     fn delete(&self, name: &str) -> io::Result<()> {
         let path = self.root.join(name);
         remove_file_if_exists(self.disk.as_ref(), &staging_path(&path))?;
-        if remove_file_if_exists(self.disk.as_ref(), &path)?
-            && let Some(dir) = path.parent()
-        {
-            self.disk.sync_dir(dir)?;
+        if remove_file_if_exists(self.disk.as_ref(), &path)? {
+            return path.parent().map_or(Ok(()), |dir| self.disk.sync_dir(dir));
         }
-        Ok(())
+        // The object is not gone if its whole volume is.
+        let owner = name.split('/').next().unwrap_or(name);
+        if self.contains(owner)? {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!("the directory {owner} is missing")))
+        }
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {

@@ -125,4 +125,8 @@ fn a_directory_keeps_its_objects_through_a_power_loss_and_is_never_created() {
     assert_eq!(objects.list("a/b").unwrap(), ["c"]);
     objects.delete("a/b/c").unwrap();
     assert_eq!(objects.get("a/b/c", 0..1).unwrap(), None);
+
+    objects.delete("a/b/c").unwrap();
+    disk.remove_dir_all(Path::new("/mnt/a")).unwrap();
+    assert!(objects.delete("a/b/c").is_err(), "the volume may only be unmounted");
 }

@@ -176,6 +176,28 @@ fn a_batch_that_ends_early_is_cut_and_the_values_that_it_replaces_return() {
 }
 
 #[test]
+fn a_batch_that_lacks_any_one_sector_is_cut() {
+    const SECTOR: u64 = 512;
+    for storage in [Storage::Plain, Storage::Encrypted] {
+        let disk = SimDisk::new(1);
+        let mut bench = with_stream(&disk, storage, r#","max_msgs_per_subject":1"#);
+        let [first_end, end] = [30, 1_500].map(|bytes| {
+            set_all(&mut bench, bytes);
+            disk.read(Path::new(BLOCK)).expect("a block").len() as u64
+        });
+        for sector in first_end / SECTOR..end.div_ceil(SECTOR) {
+            let lost = first_end.max(sector * SECTOR)..end.min((sector + 1) * SECTOR);
+            let copy = disk.fork(sector);
+            let block = copy.open(Path::new(BLOCK), OpenMode::ReadWrite).expect("a block");
+            let zeros = vec![0; (lost.end - lost.start) as usize];
+            block.write_at(&zeros, lost.start).expect("it works");
+            let case = format!("{storage:?} without {lost:?}");
+            assert_eq!(common_size(&mut start(&copy, storage), &case), 30, "{case}");
+        }
+    }
+}
+
+#[test]
 fn a_flipped_bit_in_a_confirmed_batch_costs_one_message_and_is_reported() {
     let (disk, second) = with_two_batches();
     let block = disk.read(Path::new(BLOCK)).expect("a block");

@@ -13,7 +13,10 @@ use super::record::{
     DEPENDENT_TIME, NamedHash, RawRecord, Record, RecordError, RecordKind, RecordRun,
     claimed_len_and_seq, find_next, is_valid_with_len,
 };
+use jetstream_disk::written_len;
 
+/// The smallest part of a write that a disk keeps or loses as a whole.
+const SECTOR_BYTES: usize = 512;
 /// The start of an invalid record counts as intact if its sequence is at most this far ahead. Noise
 /// rarely is.
 const MAX_SEQUENCE_STEP: u64 = 1 << 40;
@@ -111,11 +114,11 @@ pub(in crate::file) fn last_before_damage(
     is_damaged.then_some(last)
 }
 
-/// If the first invalid bytes of a block look unwritten, and valid records follow, returns their
+/// If the first invalid bytes of a block look unwritten, and written bytes follow, returns their
 /// offset and the highest sequence before that offset. `file` is `data` before decryption.
 ///
 /// After a power loss, an unwritten part of a file reads as zeros. A payload may have zeros too, so
-/// only the start of a record and the end of its checksum count.
+/// only whole sectors, the start of a record and the end of its checksum count.
 pub(in crate::file) fn find_unwritten(
     data: &[u8],
     file: &[u8],
@@ -127,9 +130,15 @@ pub(in crate::file) fn find_unwritten(
         ScanItem::Record(_, record) => last = last.max(record.seq),
         ScanItem::Damage(range) => gap = Some(range),
     });
-    let gap = gap.filter(|gap| gap.end < data.len())?;
+    let gap = gap?;
 
-    let bytes = file.get(gap.clone())?;
+    let sectors = gap.start.next_multiple_of(SECTOR_BYTES)..gap.end.min(written_len(file));
+    let (sectors, _) = file.get(sectors).unwrap_or_default().as_chunks::<SECTOR_BYTES>();
+    if sectors.contains(&[0; SECTOR_BYTES]) {
+        return Some((gap.start, last));
+    }
+
+    let bytes = file.get(gap.clone()).filter(|_| gap.end < data.len())?;
     let first_len = RawRecord::parse(data.get(gap.clone())?).map_or(0, |record| record.len);
     let is_unwritten = [0, first_len, bytes.len()].into_iter().any(|boundary| {
         let (before, after) = bytes.split_at(boundary);

@@ -69,6 +69,24 @@ fn an_erasure_reaches_the_bucket_after_an_outage_and_a_crash() {
 }
 
 #[test]
+fn a_bucket_that_seems_empty_for_a_moment_does_not_end_the_deletion_of_a_stream() {
+    let mut stream = Tiered::new();
+    stream.fill(50);
+    stream.rig.close_roughly();
+    let objects = std::mem::take(&mut stream.bucket.0.lock().objects);
+    let disk = DeletionDisk::new(Arc::new(stream.rig.disk.clone()), store_dir().to_owned());
+    disk.remove_dir_all(&Rig::dir()).unwrap();
+    for seconds in [3, 3, 40, 40, 40] {
+        if seconds == 40 && stream.bucket.0.lock().objects.is_empty() {
+            stream.bucket.0.lock().objects = objects.clone();
+        }
+        stream.remote.advance(Duration::from_secs(seconds));
+        stream.remote.work();
+    }
+    assert_eq!(stream.bucket.blocks(), [""; 0]);
+}
+
+#[test]
 fn an_erasure_also_clears_the_cache() {
     let mut stream = Tiered::new();
     stream.fill(50);
