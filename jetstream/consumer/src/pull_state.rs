@@ -123,6 +123,9 @@ pub(super) struct PullState {
     pinning: Pinning,
     /// When a client last used the consumer.
     last_used: Instant,
+    /// Whether the last attempt to deliver could not read its message. That is not the end of the
+    /// messages, so `no_wait` requests stay.
+    pub(super) is_unreadable: bool,
     /// When the waiting requests were last checked for expiry.
     last_checked: Instant,
 }
@@ -137,6 +140,7 @@ impl PullState {
             withdrawn: None,
             pinning: Pinning::default(),
             last_used: now,
+            is_unreadable: false,
             last_checked: now,
         }
     }
@@ -284,6 +288,7 @@ impl PullState {
     ) -> i64 {
         self.last_checked = now;
         self.waiting.is_end_deferred &= !at_end;
+        let at_end = at_end && !self.is_unreadable;
 
         let mut send = |request: &WaitingRequest, header: String| {
             outbox.send_status(request.reply.clone(), header);

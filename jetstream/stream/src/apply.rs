@@ -16,7 +16,8 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreError;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{BulkCause, DiscardNewCheck, NewMessage, PurgeRequest, StoreEffect};
-use jetstream_util::time::{Now, Timestamp};
+use jetstream_util::time::{MAX_LEAD, Now, Timestamp};
+use std::time::Duration;
 
 /// The sequence and time at which a message is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,6 +58,15 @@ impl<'a> BatchMember<'a> {
 }
 
 impl Stream {
+    /// Returns the timestamp for an unreplicated message. The clock is read once for many messages,
+    /// but a reader that resumes by time needs another timestamp for each. A clock that was set
+    /// back is followed.
+    fn stamp(&mut self, now: Timestamp) -> Timestamp {
+        let next = self.last_stamp.saturating_add(Duration::from_nanos(1));
+        self.last_stamp = if next.saturating_since(now) < MAX_LEAD { next.max(now) } else { now };
+        self.last_stamp
+    }
+
     /// Stores a message that has passed [`check`](Stream::check), replies to its publisher, and
     /// carries out the actions that its header requests.
     pub(super) fn apply_as(
@@ -87,6 +97,7 @@ impl Stream {
         }
 
         self.record_epochs();
+        let now = Now { wall: self.stamp(now.wall), ..now };
         if self.lacks_interest(&proposal.subject) {
             return self.skip(proposal, &actions, member, now);
         }

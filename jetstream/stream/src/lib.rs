@@ -179,6 +179,8 @@ pub struct Stream {
     ack: AckWriter,
     /// The last sequence assigned. Invariant: between calls, this equals the store's last sequence.
     last_sequence: StreamSequence,
+    /// The timestamp that this run has last given to an unreplicated message.
+    last_stamp: Timestamp,
     ids: MessageIds,
     interest: Interest,
     copies: Copies,
@@ -240,6 +242,7 @@ impl Stream {
             random: Random::new(context.seed),
             ack: AckWriter::new(&config.name, context.domain.as_deref()),
             last_sequence: state.last_seq,
+            last_stamp: Timestamp::ZERO,
             ids: MessageIds::new(&config, &context),
             interest: Interest::default(),
             copies: Copies::default(),

@@ -14,6 +14,9 @@ use std::fmt;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+/// How far a message's timestamp may be ahead of the clock, to differ from the timestamp before it.
+pub const MAX_LEAD: Duration = Duration::from_millis(1);
+
 /// Monotonic time since an arbitrary origin.
 pub type Time = Duration;
 

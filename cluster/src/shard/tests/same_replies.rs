@@ -142,6 +142,21 @@ fn standalone_and_clustered_servers_reply_identically_to_valid_and_malformed_req
 /// Regression test: a leader let a message replace a smaller message in a full stream, so the
 /// stream grew past `max_bytes`.
 #[test]
+fn messages_that_arrive_together_get_ascending_timestamps() {
+    for (replicas, storage) in [(1, "file"), (1, "memory"), (3, "file")] {
+        let config = json!({ "num_replicas": replicas, "storage": storage });
+        let mut cluster = TestCluster::with_stream(config);
+        assert_eq!(cluster.send_all(&[("s.a", "", "same"); 5]).len(), 5);
+        let times = [1, 2, 3, 4, 5].map(|seq| {
+            let found = cluster.call("STREAM.MSG.GET.S", json!({ "seq": seq }));
+            let time = found["message"]["time"].as_str().expect("a time");
+            jetstream_util::time::DateTime::parse(time).expect("RFC 3339").to_timestamp()
+        });
+        assert!(times.is_sorted_by(|a, b| a < b), "{replicas} {storage}: {times:?}");
+    }
+}
+
+#[test]
 fn standalone_and_clustered_servers_accept_the_same_puts_to_a_bucket_at_max_bytes() {
     let puts: Vec<_> =
         (0..60).map(|n| (format!("s.{}", n % 5), "x".repeat(n * 37 % 200))).collect();

@@ -303,9 +303,10 @@ fn message_timestamps_never_decrease_when_the_clock_is_set_back() {
     cluster.fill(1..2);
     let time = |cluster: &mut TestCluster, sequence: u64| {
         let message = cluster.api(0, "STREAM.MSG.GET.S", &json!({ "seq": sequence }).to_string());
-        message["message"]["time"].as_str().expect("a time").to_owned()
+        let time = message["message"]["time"].as_str().expect("a time");
+        jetstream_util::time::DateTime::parse(time).expect("RFC 3339").to_timestamp().nanos()
     };
-    assert_eq!(time(&mut cluster, 2), time(&mut cluster, 1));
+    assert_eq!(time(&mut cluster, 2), time(&mut cluster, 1) + 1);
     assert_eq!(cluster.log().matches("the clocks of the servers differ").count(), 1);
 }
 

@@ -92,7 +92,8 @@ fn a_direct_get_returns_the_message_with_metadata_headers_or_an_error_status() {
             assert_eq!(got.field("Nats-Stream"), "DSMG");
             assert_eq!(got.field("Nats-Sequence"), n.to_string());
             assert_eq!(got.field("Nats-Subject"), subject);
-            assert_eq!(got.field("Nats-Time-Stamp"), "2023-11-14T22:13:20Z");
+            let fraction = ["", ".000000001", ".000000002"][n - 1];
+            assert_eq!(got.field("Nats-Time-Stamp"), format!("2023-11-14T22:13:20{fraction}Z"));
             assert_ne!(got.subject, subject);
         }
         for (body, status) in [

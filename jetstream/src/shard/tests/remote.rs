@@ -125,6 +125,22 @@ fn during_an_outage_gets_fail_temporarily_and_a_consumer_waits() {
 }
 
 #[test]
+fn during_an_outage_a_pull_without_waiting_is_not_told_that_there_is_no_message() {
+    let mut server = RemoteBench::cold(1 << 30);
+    server.bucket.fail(BucketFault::Down);
+    let config = r#"{"stream_name":"S","config":{"name":"c","ack_policy":"explicit"}}"#;
+    assert_eq!(code(&server.bench.api("CONSUMER.CREATE.S.c", config)), 0);
+    server.ask("CONSUMER.MSG.NEXT.S.c", "first", r#"{"batch":1,"no_wait":true}"#);
+    server.ask("CONSUMER.MSG.NEXT.S.c", "other", r#"{"batch":1,"expires":1000000000}"#);
+    server.pass(16, 500);
+    assert_eq!(server.bench.sent_to("first"), [""; 0]);
+
+    server.bucket.fail(BucketFault::None);
+    server.pass(20, 500);
+    assert!(server.bench.sent_to("first")[0].ends_with(&body(1)));
+}
+
+#[test]
 fn a_backup_has_the_remote_messages() {
     let mut server = RemoteBench::cold(1 << 30);
     let started = server.bench.start_snapshot("S", "");

@@ -276,7 +276,7 @@ impl Leader {
         self.latest
     }
 
-    /// Returns the timestamp for the next message, which is never earlier than the previous
+    /// Returns the timestamp for the next message, which is always later than the previous
     /// timestamp. This holds even if the previous timestamp is far ahead of this server's clock:
     /// if this server's clock is the wrong one, the next leader would expire the message too early.
     pub(super) fn next_timestamp(
@@ -286,7 +286,7 @@ impl Leader {
         outbox: &mut Outbox,
     ) -> Timestamp {
         let ahead = self.latest.saturating_since(now);
-        self.latest = self.latest.max(now);
+        self.latest = self.latest.saturating_add(Duration::from_nanos(1)).max(now);
         if ahead >= CLOCK_TOLERANCE && !self.has_warned_of_clock {
             self.has_warned_of_clock = true;
             outbox.warn(format!(

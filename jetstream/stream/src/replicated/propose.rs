@@ -249,9 +249,9 @@ impl Stream {
         }
 
         self.record_epochs();
-        let timestamp = self.next_timestamp(now);
         let count = messages.len() as u64;
         for (sequence, (proposal, subject)) in (1..).zip(messages) {
+            let timestamp = self.next_timestamp(now);
             let (in_flight, committed) = self.prepare(proposal, subject, timestamp);
             let batch_position =
                 BatchPosition { id: id.clone(), sequence, commits: sequence == count };

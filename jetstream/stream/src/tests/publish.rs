@@ -437,7 +437,7 @@ fn a_republished_message_has_stream_and_sequence_headers_and_is_sent_before_the_
     assert_eq!(
         sent[0].header,
         "NATS/1.0\r\nA: b\r\nNats-Stream: S\r\nNats-Subject: foo.a\r\nNats-Sequence: 3\r\n\
-         Nats-Time-Stamp: 2023-11-14T22:13:20Z\r\nNats-Last-Sequence: 1\r\n\r\n"
+         Nats-Time-Stamp: 2023-11-14T22:13:20.000000002Z\r\nNats-Last-Sequence: 1\r\n\r\n"
     );
     assert_eq!(sent[1].subject, "reply");
     let mut bench = republish(true);

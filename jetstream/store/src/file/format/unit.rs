@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! 0  8  u64  the unit's last sequence
-//! 8  8  i64  the timestamp of all its messages
+//! 8  8  i64  the time of its start
 //! ```
 //!
 //! A marker without a payload gives a unit up, so that the messages written so far stay.
@@ -13,6 +13,7 @@
 use super::record::{DEPENDENT_TIME, NamedHash, NewRecord, RawRecord, RecordKind};
 use super::scan::{ScanItem, scan_verified};
 use bytes::Buf;
+use jetstream_util::time::MAX_LEAD;
 
 /// What a marker says of its unit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,7 +39,8 @@ impl Unit {
     fn continues_after(self, record: &RawRecord) -> bool {
         let is_dependent =
             record.kind == RecordKind::Tombstone && record.timestamp == DEPENDENT_TIME;
-        record.seq < self.last && (is_dependent || record.timestamp == self.timestamp)
+        let is_own = record.timestamp.abs_diff(self.timestamp) <= MAX_LEAD.as_nanos() as u64;
+        record.seq < self.last && (is_dependent || is_own)
     }
 }
 
@@ -114,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_unit_is_unfinished_until_its_last_sequence_is_used_or_it_is_given_up() {
-        assert!(is_unfinished(&[NewRecord::tombstone(3, DEPENDENT_TIME), message(12, 500)]));
+        assert!(is_unfinished(&[NewRecord::tombstone(3, DEPENDENT_TIME), message(12, 501)]));
         assert!(!is_unfinished(&[message(12, 500), message(13, 500)]));
         assert!(!is_unfinished(&[message(12, 500), NewRecord::skip(13, 500)]));
         assert!(!is_unfinished(&[marker(&[]), message(12, 500)]));
@@ -122,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_unit_stays_once_another_server_has_written_after_it() {
-        assert!(!is_unfinished(&[message(12, 501)]));
-        assert!(!is_unfinished(&[NewRecord::tombstone(3, 400)]));
+        assert!(!is_unfinished(&[message(12, 5_000_000)]));
+        assert!(!is_unfinished(&[NewRecord::tombstone(3, -5_000_000)]));
     }
 }
