@@ -32,13 +32,16 @@ pub(crate) struct Digest {
     pub first: StreamSequence,
     pub last: StreamSequence,
     pub(crate) bytes: u64,
+    /// The replica's first sequence.
+    pub(crate) start: StreamSequence,
 }
 
 impl Digest {
     fn of(store: &mut dyn Store, first: StreamSequence, since: i64, now: Now) -> Digest {
+        let start = store.fast_state().first_seq;
         // Comparing remote blocks would download all of them in every pass.
         if let Some(remote) = store.remote().filter(|remote| first.get() <= remote.last_seq) {
-            return Digest { hash: None, first, last: remote.last_seq.into(), bytes: 0 };
+            return Digest { hash: None, first, last: remote.last_seq.into(), bytes: 0, start };
         }
 
         let max_age = store.config().max_age;
@@ -76,7 +79,8 @@ impl Digest {
         // If the skipped messages reach the size limit of the part, the part may end at a different
         // sequence on another replica.
         is_sure &= skipped < MAX_PART_BYTES && store.lost().is_none();
-        Digest { hash: is_sure.then(|| hasher.digest()), first, last, bytes: hashed + skipped }
+        let hash = is_sure.then(|| hasher.digest());
+        Digest { hash, first, last, bytes: hashed + skipped, start }
     }
 }
 

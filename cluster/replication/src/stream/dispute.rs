@@ -4,7 +4,7 @@
 //! hears of a hash other than its own publishes its own too.
 //!
 //! ```text
-//! $JSC.DIGEST    {account, stream, part, peer, hash}
+//! $JSC.DIGEST    {account, stream, part, peer, hash, start}
 //! ```
 //!
 //! | A replica | is | and so |
@@ -14,7 +14,8 @@
 //! | that follows, and differs without any majority | *suspect* | answers no direct gets, and is unhealthy |
 //!
 //! Invariant: a replica stays suspect until the disputed sequences have matched in a later
-//! comparison, or have been removed. Nothing is discarded because of a vote.
+//! comparison, or have been removed. A replica that starts later than a peer never had some of
+//! them, so only a comparison clears it. Nothing is discarded because of a vote.
 //!
 //! `suspect.db` keeps the suspicion across a restart. The file is not synced, because the shard
 //! must not wait for the disk. If a power loss takes it, the next comparison finds the difference
@@ -46,6 +47,8 @@ pub(crate) struct Vote {
     part: u64,
     peer: String,
     hash: u64,
+    /// The replica's first sequence.
+    start: u64,
 }
 
 /// The content of `suspect.db`.
@@ -56,6 +59,7 @@ struct Suspicion {
     first: u64,
     last: u64,
     is_outvoted: bool,
+    starts_late: bool,
 }
 
 /// What a replica knows about differences from its peers.
@@ -64,10 +68,15 @@ pub(super) struct Dispute {
     /// The part to which `votes` refer.
     part: u64,
     votes: BTreeMap<PeerId, u64>,
+    /// The lowest first sequence of the voters.
+    earliest_start: Option<u64>,
     /// The first and the last sequence between which this replica may be wrong.
     suspect: Option<(StreamSequence, StreamSequence)>,
     /// Invariant: set only while the replica is suspect.
     is_outvoted: bool,
+    /// Whether a peer had messages before this replica's first. Set only while the replica is
+    /// suspect.
+    starts_late: bool,
     saved: Option<Suspicion>,
 }
 
@@ -76,6 +85,7 @@ impl Dispute {
     fn record(&mut self, part: u64, peer: PeerId, hash: u64) -> bool {
         if std::mem::replace(&mut self.part, part) != part {
             self.votes.clear();
+            self.earliest_start = None;
         }
         self.votes.insert(peer, hash).is_none()
     }
@@ -108,6 +118,7 @@ impl Dispute {
         {
             self.suspect = (last < to).then(|| (from.max(last.next()), to));
             self.is_outvoted &= self.suspect.is_some();
+            self.starts_late &= self.suspect.is_some();
         }
     }
 }
@@ -136,6 +147,7 @@ impl StreamReplica {
                 if saved.group == self.group {
                     dispute.suspect = Some((saved.first.into(), saved.last.into()));
                     dispute.is_outvoted = saved.is_outvoted;
+                    dispute.starts_late = saved.starts_late;
                 }
                 dispute.saved = Some(saved);
             }
@@ -162,6 +174,7 @@ impl StreamReplica {
             first: first.get(),
             last: last.get(),
             is_outvoted: dispute.is_outvoted,
+            starts_late: dispute.starts_late,
         });
         if current == dispute.saved {
             return;
@@ -216,7 +229,9 @@ impl StreamReplica {
     pub(crate) fn vote_received(&mut self, vote: &Vote, cx: &mut ReplicaTurn<'_>) {
         let is_member = |peer: &PeerId| *peer != cx.facts.own && cx.group.peers().contains(peer);
         if let Some(peer) = peer_of(&vote.peer).filter(is_member) {
-            self.progress.dispute.record(vote.part, peer, vote.hash);
+            let dispute = &mut self.progress.dispute;
+            dispute.record(vote.part, peer, vote.hash);
+            dispute.earliest_start = dispute.earliest_start.into_iter().chain([vote.start]).min();
             self.vote(vote.part, cx);
         }
     }
@@ -227,12 +242,21 @@ impl StreamReplica {
         let Some(hash) = digest.hash else { return };
         if self.progress.dispute.record(part, cx.facts.own, hash) {
             let (account, stream) = (self.account.clone(), self.name.clone());
-            let vote = Vote { account, stream, part, peer: cx.facts.own.to_string(), hash };
+            let (peer, start) = (cx.facts.own.to_string(), digest.start.get());
+            let vote = Vote { account, stream, part, peer, hash, start };
             cx.engine.out.send_system(SUBJECT, json!(vote).to_string().as_bytes());
         }
 
         let was_outvoted = self.is_outvoted();
-        self.progress.dispute.count(digest, cx.group.peers().len());
+        let leads = self.leads();
+        let dispute = &mut self.progress.dispute;
+        let starts_late = dispute.earliest_start.is_some_and(|it| it < digest.start.get());
+        // Before the vote, the missing messages of a follower have counted as removed.
+        if starts_late && !leads {
+            dispute.mark(digest);
+        }
+        dispute.count(digest, cx.group.peers().len());
+        dispute.starts_late |= starts_late && dispute.suspect.is_some();
         if self.is_outvoted() && !was_outvoted {
             self.report_difference("the majority of its replicas", digest, cx);
             if !cx.work.unreadable.contains(&self.id) {
@@ -249,8 +273,10 @@ impl StreamReplica {
         if !self.is_suspect() {
             return;
         }
-        let removed = cx.entry.stream().state().first_seq.previous();
-        self.progress.dispute.clear(StreamSequence::ZERO, removed);
+        if !self.progress.dispute.starts_late {
+            let removed = cx.entry.stream().state().first_seq.previous();
+            self.progress.dispute.clear(StreamSequence::ZERO, removed);
+        }
         self.save_suspicion(cx);
         if self.is_outvoted()
             && self.leads()
@@ -267,7 +293,7 @@ mod tests {
     use cluster_meta::nodes::peer_id;
 
     fn part(first: u64, last: u64) -> Digest {
-        Digest { hash: Some(1), first: first.into(), last: last.into(), bytes: 0 }
+        Digest { hash: Some(1), first: first.into(), last: last.into(), ..Digest::default() }
     }
 
     #[test]

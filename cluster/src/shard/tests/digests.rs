@@ -94,6 +94,33 @@ fn the_replica_that_differs_from_the_majority_serves_no_reader_until_the_differe
 
 #[test]
 #[ignore = "long"]
+fn a_replica_that_lacks_the_first_messages_serves_no_reader_until_its_peers_lack_them_too() {
+    for is_leader in [false, true] {
+        let mut cluster = comparing(json!({ "storage": "memory" }));
+        cluster.fill(0..3);
+        let wrong = (cluster.leader_of("S") + usize::from(!is_leader)) % 3;
+        let member = cluster.member(wrong);
+        let id = member.engine().hosted("A", "S").expect("a replica");
+        let replica = member.engine_mut().replica(id).expect("it runs");
+        replica.store().with(|store| store.compact(4.into())).expect("they are removed");
+        cluster.seconds(15);
+
+        for _ in 0..60 {
+            cluster.run_for(Duration::from_millis(50));
+            for server in 0..3 {
+                assert_eq!(cluster.health_problem(server).is_some(), server == wrong);
+            }
+        }
+        assert_ne!(cluster.leader("S"), wrong);
+
+        cluster.api(0, "STREAM.PURGE.S", "");
+        cluster.seconds(5);
+        assert_eq!(cluster.health_problem(wrong), None);
+    }
+}
+
+#[test]
+#[ignore = "long"]
 fn a_replica_that_differs_serves_no_reader_after_a_restart_either() {
     let mut cluster = comparing(json!({ "allow_direct": true }));
     cluster.fill(0..3);
