@@ -373,6 +373,7 @@ fn denials_and_exports_that_a_go_server_lets_users_bypass_are_reported() {
       A { users: [
         { user: keys, password: p, permissions: { publish: { deny: "$JS.API.DIRECT.GET.KV_B.$KV.B.k" } } }
         { user: level, password: p, permissions: { publish: "$JS.API.CONSUMER.CREATE.S.*.a.*" } }
+        { user: calls, password: p, permissions: { publish: "$JS.API.*.*.KV_B.*.*.*.*" } }
         { user: whole, password: p, permissions: { publish: { deny: "$JS.API.DIRECT.GET.KV_B.>" } } }
         { user: service, password: p, permissions: { allow_responses: true } } ]
         exports: [{ service: "$JS.API.CONSUMER.>" }, { stream: "copy.>" }] }
@@ -380,11 +381,19 @@ fn denials_and_exports_that_a_go_server_lets_users_bypass_are_reported() {
     expect_breaking(
         accounts,
         &[
-            ("a filter with wildcards", "(user keys, user level)"),
+            ("a filter with wildcards", "(user keys, user level, user calls)"),
             ("own request", "(user service)"),
             ("an importer's push consumer", "(account A)"),
         ],
     );
+}
+
+#[test]
+fn a_remote_that_keeps_wills_from_its_hub_is_reported() {
+    let config = r#"server_name: edge
+      mqtt { listen: "127.0.0.1:-1", js_domain: hub }
+      leafnodes { remotes: [{ url: "nats://127.0.0.1:1", deny_exports: "$MQTT.qos2.>" }] }"#;
+    expect_breaking(config, &[("a device with a will", "(leafnodes.remotes)")]);
 }
 
 #[test]

@@ -85,9 +85,19 @@ fn check_users(options: &Options, notes: &mut Notes) {
     }
 }
 
-/// Checks the permissions in the credentials files of leafnode remotes. In operator mode, only the
-/// leafnode has its user's JWT, so a check on the hub cannot see them.
+/// Checks the denials of leafnode remotes, and the permissions in their credentials files. In
+/// operator mode, only the leafnode has its user's JWT, so a check on the hub cannot see them.
 fn check_remotes(options: &Options, notes: &mut Notes) {
+    let mut denied = options.leafnode.remotes.iter().flat_map(|remote| &remote.deny_exports);
+    if options.mqtt.port.is_set()
+        && !options.mqtt.js_domain.is_empty()
+        && denied.any(|entry| covers(entry, "$MQTT.qos2.in.>"))
+    {
+        let text = "a device with a will cannot connect unless the will can be stored in the hub's \
+                    JetStream; let the remote export `$MQTT.qos2.>`";
+        notes.may_break("leafnodes.remotes", text);
+    }
+
     let files = options.leafnode.remotes.iter().map(|remote| &remote.credentials);
     for file in files.filter(|file| !file.is_empty()) {
         let read = || -> Result<Option<Configured>, String> {
@@ -214,10 +224,16 @@ fn check_subscriptions(who: &str, lists: &Configured, notes: &mut Notes) {
 
 fn check_publishing(who: &str, lists: &Configured, notes: &mut Notes) {
     // The number of tokens between the name of a call and its filter.
-    let calls = [("DIRECT.GET.", 1), ("CONSUMER.CREATE.", 2)];
+    let calls = [(["DIRECT", "GET"], 1), (["CONSUMER", "CREATE"], 2)];
     let filter_of = |entry: &String| {
+        let tokens = Vec::from_iter(entry.split('.'));
         calls.iter().find_map(|(call, names)| {
-            entry.split_once(call)?.1.splitn(names + 1, '.').nth(*names).map(str::to_owned)
+            let is_call = |part: &[&str]| {
+                let covers_call = (0..2).all(|n| ["*", call[n]].contains(&part[n + 1]));
+                part[1..] == *call || (part[0] == "API" && covers_call)
+            };
+            let filter = tokens.get(tokens.windows(3).position(is_call)? + 3 + names..)?;
+            (!filter.is_empty()).then(|| filter.join("."))
         })
     };
     if let Some(publish) = &lists.publish {
