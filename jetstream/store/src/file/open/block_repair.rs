@@ -19,10 +19,10 @@ use crate::file::format::encryption::AssetKey;
 use crate::file::format::files::{BlockContent, disk_error, numbered, read_block, replace_block};
 use crate::file::format::index_db::IndexFile;
 use crate::file::format::length_sums::{LengthCheck, LengthSums, restored_text};
-use crate::file::format::record::{NamedHash, NewRecord, RecordKind, find_next};
+use crate::file::format::record::{MAX_RECORD_LEN, NamedHash, NewRecord, RecordKind, find_next};
 use crate::file::format::salvage::{damaged_messages, mend_tombstones};
 use crate::file::format::scan::{
-    each_record, find_unwritten, is_never_written, last_before_damage, scan_verified,
+    each_record, find_unwritten, highest, is_never_written, last_before_damage, scan_verified,
 };
 use crate::file::summary::summaries::Summaries;
 use jetstream_api::types::MAX_SEQUENCE;
@@ -248,6 +248,10 @@ impl BlockRepair<'_> {
         let offset = data.len() as u64;
         let seq = last.max(before).saturating_add(1).min(MAX_SEQUENCE);
         NewRecord::skip(seq, self.now).encode(&mut skip, &hash);
+        // A scan does not look inside a torn record, so the skip must follow that record's end.
+        while skip.len() <= MAX_RECORD_LEN && highest(&[&data[..], &skip].concat(), &hash) < seq {
+            skip.splice(..0, vec![0; skip.len()]);
+        }
         *data = [&data[..], &skip[..]].concat().into();
         if let Some(key) = key {
             key.apply_keystream(&mut skip, offset);
