@@ -381,7 +381,7 @@ fn denials_and_exports_that_a_go_server_lets_users_bypass_are_reported() {
     expect_breaking(
         accounts,
         &[
-            ("a filter with wildcards", "(user keys, user level, user calls)"),
+            ("a filter with wildcards", "(user calls, user keys, user level)"),
             ("own request", "(user service)"),
             ("an importer's push consumer", "(account A)"),
         ],
@@ -393,7 +393,8 @@ fn a_remote_that_keeps_wills_from_its_hub_is_reported() {
     let config = r#"server_name: edge
       mqtt { listen: "127.0.0.1:-1", js_domain: hub }
       leafnodes { remotes: [{ url: "nats://127.0.0.1:1", deny_exports: "$MQTT.qos2.>" }] }"#;
-    expect_breaking(config, &[("a device with a will", "(leafnodes.remotes)")]);
+    let of_any_port = ("no wildcards in topic filters", "(MQTT clients)");
+    expect_breaking(config, &[("a device with a will", "(leafnodes.remotes)"), of_any_port]);
 }
 
 #[test]

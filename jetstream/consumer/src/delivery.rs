@@ -572,7 +572,7 @@ impl Consumer {
 
         self.readiness = Readiness::Idle;
         if let Mode::Pull(pull) = &mut self.mode {
-            pull.is_unreadable = stall == Stall::Unreadable;
+            pull.set_unreadable(stall == Stall::Unreadable);
         }
         if matches!(stall, Stall::Paced | Stall::Unreadable) {
             return;

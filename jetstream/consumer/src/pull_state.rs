@@ -123,9 +123,6 @@ pub(super) struct PullState {
     pinning: Pinning,
     /// When a client last used the consumer.
     last_used: Instant,
-    /// Whether the last attempt to deliver could not read its message. That is not the end of the
-    /// messages, so `no_wait` requests stay.
-    pub(super) is_unreadable: bool,
     /// When the waiting requests were last checked for expiry.
     last_checked: Instant,
 }
@@ -140,7 +137,6 @@ impl PullState {
             withdrawn: None,
             pinning: Pinning::default(),
             last_used: now,
-            is_unreadable: false,
             last_checked: now,
         }
     }
@@ -267,6 +263,11 @@ impl PullState {
         !self.has_many_requests() || self.earliest_check() <= now
     }
 
+    /// Records whether the last attempt to deliver could not read its message.
+    pub(super) fn set_unreadable(&mut self, is_unreadable: bool) {
+        self.waiting.is_unreadable = is_unreadable;
+    }
+
     /// Records that there is nothing to deliver. Returns whether a scan may end `no_wait` requests
     /// now. Otherwise [`PullState::next_check`] says when.
     pub(super) fn reach_end(&mut self, now: Instant) -> bool {
@@ -288,7 +289,7 @@ impl PullState {
     ) -> i64 {
         self.last_checked = now;
         self.waiting.is_end_deferred &= !at_end;
-        let at_end = at_end && !self.is_unreadable;
+        let at_end = at_end && !self.waiting.is_unreadable;
 
         let mut send = |request: &WaitingRequest, header: String| {
             outbox.send_status(request.reply.clone(), header);

@@ -142,6 +142,9 @@ pub(super) struct WaitingQueue {
     no_wait: u32,
     /// The consumer has run out of messages, and those requests end at the next scan.
     pub(super) is_end_deferred: bool,
+    /// The next message cannot be read now. That is not the end of the messages, so those requests
+    /// stay.
+    pub(super) is_unreadable: bool,
     /// The sum of [`WaitingRequest::size`].
     size: u32,
     /// A lower bound for the next expiry or heartbeat.

@@ -139,7 +139,7 @@ fn memory_for_message_ids_may_exceed_a_small_storage_limit_but_is_bounded() {
     bench.put("foo");
 
     // After the ids have expired, one tick frees enough memory for a new id.
-    bench.now = bench.now.saturating_add(seconds(3_600));
+    bench.now = bench.now.saturating_add(seconds(3_601));
     bench.stream.tick(bench.now);
     bench.put_with("foo", &[(ID, "new")], "");
 }

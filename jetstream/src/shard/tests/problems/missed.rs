@@ -5,6 +5,7 @@ use crate::shard::tests::test_server::{TestServer, both};
 use crate::shard::tests::*;
 use jetstream_api::problem::Kind;
 use jetstream_util::random::Random;
+use jetstream_util::time::MAX_LEAD;
 use serde_json::json;
 use std::collections::BTreeSet;
 
@@ -241,11 +242,13 @@ fn run(seed: u64) {
                 expected[which] += (before - open[which].len()) as u64;
             }
             let oldest = open[which].values().next();
-            let lag = oldest.map(|stored| server.now.wall.saturating_since(*stored).as_secs());
+            // A timestamp may be slightly ahead of the clock.
+            let lags = [server.now.wall, server.now.wall.saturating_sub(MAX_LEAD)]
+                .map(|now| oldest.map(|stored| now.saturating_since(*stored).as_secs()));
             // The first info after a restart may have to leave the read to a job.
             server.consumer_info("S", name);
             let shown = server.consumer_info("S", name)["lag_seconds"].as_u64();
-            assert_eq!(shown, lag, "seed {seed}, step {step}, operation {operation}, {name}");
+            assert!(lags.contains(&shown), "seed {seed}, step {step}, {name}: {shown:?}, {lags:?}");
         }
         assert_eq!(
             missed(&mut server, "S"),

@@ -49,9 +49,10 @@ fn sweep(stride: usize, fault: Fault, edit: fn(&mut Rig)) {
         stream.rig.disk.clear_faults();
         stream.rig.disk.power_loss();
 
-        // The files of a young stream may be only in the journal.
-        let is_readable =
-            stream.rig.encryption.is_none() && stream.rig.disk.exists(&stream.rig.file(""));
+        // A new or replaced `meta.inf` may be only in the journal. No other server opens the stream
+        // then.
+        let meta = stream.rig.disk.read(&Rig::dir().join("meta.inf")).unwrap_or_default();
+        let is_readable = stream.rig.encryption.is_none() && meta.ends_with(b"}}");
         assert!(!is_readable || stream.stubs().is_empty() || stream.is_marked(), "call {call}");
         // The start needs no bucket.
         stream.bucket.fail(BucketFault::Down);
