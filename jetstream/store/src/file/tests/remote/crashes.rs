@@ -52,7 +52,7 @@ fn sweep(stride: usize, fault: Fault, edit: fn(&mut Rig)) {
         // A new or replaced `meta.inf` may be only in the journal. No other server opens the stream
         // then.
         let meta = stream.rig.disk.read(&Rig::dir().join("meta.inf")).unwrap_or_default();
-        let is_readable = stream.rig.encryption.is_none() && meta.ends_with(b"}}");
+        let is_readable = serde_json::from_slice::<serde_json::Value>(&meta).is_ok();
         assert!(!is_readable || stream.stubs().is_empty() || stream.is_marked(), "call {call}");
         // The start needs no bucket.
         stream.bucket.fail(BucketFault::Down);
