@@ -765,6 +765,15 @@ pub trait Store: Send {
     /// Removes the sequences that another replica has deleted.
     fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;
 
+    /// Removes the messages below `first` and those in `deleted`, which another replica may have
+    /// erased. A store with files also removes their bytes.
+    fn erase_absent(&mut self, first: StreamSequence, deleted: &[DeleteBlock]) -> StoreResult<()> {
+        if self.fast_state().first_seq.max(StreamSequence::new(1)) < first {
+            self.compact(first)?;
+        }
+        self.sync_deleted(deleted)
+    }
+
     /// The binary stream state for replication; `failed` is the stream's count of refused
     /// proposals.
     fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>>;

@@ -40,10 +40,7 @@ pub fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreRes
     // positions of the sources arrive only with a catch-up.
     let needs_positions = own.last_seq < state.last && !store.config().sources.is_empty();
     let first = if needs_positions { state.first.min(state.last) } else { state.first };
-    if own.first_seq.max(StreamSequence::new(1)) < first {
-        store.compact(first)?;
-    }
-    store.sync_deleted(&state.deleted)
+    store.erase_absent(first, &state.deleted)
 }
 
 /// Applies the leader's [`Withdrawal`](jetstream_stream::sourcing::Withdrawal) to the replica of a

@@ -32,6 +32,28 @@ fn an_erased_message_is_removed_from_all_files_by_the_next_snapshot() {
     }
 }
 
+#[test]
+fn a_replica_that_has_missed_an_erasure_erases_the_message_when_it_gets_a_snapshot() {
+    let compaction = Compaction { stream_bytes: 1 << 20, ..Compaction::default() };
+    let mut cluster = TestCluster::with(3, Settings { compaction, ..Settings::default() }, 0);
+    cluster.add_stream(serde_json::json!({}));
+    let bodies = ["hunter2", "kept", "hunter2", "kept"];
+    cluster.send_all(&bodies.map(|body| ("s.a", "", body)));
+    cluster.seconds(1);
+    cluster.take_down(2);
+    for sequence in [1, 3] {
+        cluster.api(0, "STREAM.MSG.DELETE.S", &format!(r#"{{"seq":{sequence}}}"#));
+    }
+    for _ in 0..4 {
+        cluster.send("s.a", "", &"x".repeat(400_000));
+    }
+
+    cluster.start(2);
+    assert_eq!(cluster.content("S").len(), 6);
+    assert!(cluster.log().contains("Catchup for stream 'A > S' complete"), "{}", cluster.log());
+    assert_eq!(files_with(cluster.disk(2), Path::new("/js"), "hunter2"), Vec::<PathBuf>::new());
+}
+
 /// Regression test: compressible messages neither triggered a snapshot nor were removed from
 /// the log's files by a snapshot, so no rate limit applied to them.
 #[test]

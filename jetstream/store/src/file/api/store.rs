@@ -488,6 +488,10 @@ impl Store for FileStore {
         self.remove_deleted(deleted)
     }
 
+    fn erase_absent(&mut self, first: StreamSequence, deleted: &[DeleteBlock]) -> StoreResult<()> {
+        self.erase_absent_messages(first.get(), deleted)
+    }
+
     fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>> {
         self.check_open()?;
         Ok(self.totals.replicated_state(&self.blocks, failed))

@@ -87,6 +87,19 @@ fn a_bucket_that_seems_empty_for_a_moment_does_not_end_the_deletion_of_a_stream(
 }
 
 #[test]
+fn messages_that_a_snapshot_lacks_leave_the_bucket_and_the_disk() {
+    let mut stream = Tiered::new();
+    stream.fill(50);
+    let deleted = [15, 49].map(|first| crate::deletes::DeleteBlock::Range { first, count: 1 });
+    stream.rig.store().erase_absent(seq(3), &deleted).unwrap();
+    let mut stream = stream.killed();
+    stream.settle();
+    let shown = [2, 3, 15, 16, 49, 50].map(|n| stream.shows(&format!("<payload {n}>")));
+    assert_eq!(shown, [false, true, false, true, false, true]);
+    assert_eq!(stream.replay().len(), 46);
+}
+
+#[test]
 fn an_erasure_also_clears_the_cache() {
     let mut stream = Tiered::new();
     stream.fill(50);

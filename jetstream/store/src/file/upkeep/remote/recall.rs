@@ -22,16 +22,9 @@ impl FileStore {
     /// Returns `None` if the erasure needs nothing of that.
     pub(in crate::file) fn erase_later(&mut self, seq: u64) -> StoreResult<Option<bool>> {
         let Some(position) = self.blocks.position_of(seq) else { return Ok(None) };
-        // An encrypted block is not overwritten, and would take the record into the bucket.
-        let keeps_record = self.keys.is_encrypted() && remote::age(&self.config).is_some();
-        if !self.is_remote(position) && !(keeps_record && self.remote_access.is_some()) {
+        if !self.plan_remote_erasure(position)? {
             return Ok(None);
         }
-
-        let index = self.blocks[position].index();
-        self.prepare_folder()?;
-        self.change_record(|record| record.erase.insert(index))?;
-        self.remote_state().block_changes(index);
         self.sources.save_with_next_sync();
         let is_removed = self.remove_message(seq)?;
         if self.failed.is_none() {
@@ -39,6 +32,22 @@ impl FileStore {
             self.maintenance.scrub_journal(&self.files, &self.totals, seq)?;
         }
         Ok(Some(is_removed))
+    }
+
+    /// Records that a block must be rewritten, if it is or will be remote. Returns whether it is.
+    pub(in crate::file) fn plan_remote_erasure(&mut self, position: usize) -> StoreResult<bool> {
+        // An encrypted block is not overwritten, and would take the record into the bucket.
+        let keeps_record = self.keys.is_encrypted() && remote::age(&self.config).is_some();
+        let is_due = self.is_remote(position) || (keeps_record && self.remote_access.is_some());
+        if !is_due || self.maintenance.remote.is_none() {
+            return Ok(false);
+        }
+
+        let index = self.blocks[position].index();
+        self.prepare_folder()?;
+        self.change_record(|record| record.erase.insert(index))?;
+        self.remote_state().block_changes(index);
+        Ok(true)
     }
 
     /// Recalls the first wanted block that is in the cache, and requests the next few.
