@@ -40,7 +40,7 @@ use crate::internal::{Endpoint, InboxRefusal};
 use crate::latency::Requests;
 use crate::message_trace::{DeliveryFailure, Tracer};
 use crate::peers::mqtt::MqttReceiver;
-use crate::peers::{ClientShared, Traits};
+use crate::peers::{ClientShared, Link, Traits};
 use crate::server::ServerCore;
 use crate::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _, steps};
@@ -398,6 +398,8 @@ pub struct Fanout {
     dropped_from_links: bool,
     /// Set on a thread that is not a reactor, whose messages have no client that names the server.
     pub(crate) server: Option<Arc<ServerCore>>,
+    /// Routes that replace the account's own routes to the same servers.
+    pub(crate) preferred_routes: Vec<Arc<Link>>,
 }
 
 impl Fanout {
@@ -424,6 +426,7 @@ impl Fanout {
             forwarded: ForwardedTraffic::default(),
             dropped_from_links: false,
             server: None,
+            preferred_routes: Vec::new(),
         }
     }
 

@@ -159,3 +159,23 @@ fn r1_streams_and_consumers_are_reachable_as_soon_as_their_server_is_healthy() {
         clients.consume(sequence);
     }
 }
+
+/// nats-py finds no keys in a bucket if the info of its watcher overtakes the first delivery.
+#[test]
+#[ignore = "long"]
+fn an_info_without_pending_messages_arrives_after_the_deliveries() {
+    let cluster = Cluster::start(3);
+    let mut clients = Clients::of(&cluster, 0);
+    clients.ok("STREAM.CREATE.S", &json!({ "name": "S", "subjects": ["a"] }));
+    clients.request("a", &"x".repeat(900_000));
+    for round in 0..90 {
+        let (client, name) = (clients.next_client(), format!("c{round}"));
+        client.subscribe(&name);
+        let config = json!({
+            "name": name, "deliver_subject": name, "ack_policy": "none", "mem_storage": true,
+        });
+        client.create_consumer("S", config);
+        client.api_until(&format!("CONSUMER.INFO.S.{name}"), |info| info["num_pending"] == 0);
+        assert!(client.try_next_message(Duration::ZERO).is_some(), "round {round}");
+    }
+}

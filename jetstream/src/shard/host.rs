@@ -137,6 +137,19 @@ pub trait Host {
         self.send(account, from, message)
     }
 
+    /// Sends an API reply in the account `replies_in` so that it does not overtake the earlier
+    /// deliveries to `deliver_subject` in `account`. A driver without routes need not override this
+    /// method.
+    fn send_after_deliveries(
+        &mut self,
+        _account: &str,
+        _deliver_subject: &str,
+        replies_in: &str,
+        message: Outgoing<'_>,
+    ) -> bool {
+        self.send(replies_in, ClientId::API, message)
+    }
+
     /// Like [`Host::send`] for a large RAFT message, which the server need not copy.
     /// `payload_crlf` must end in CR LF, which is not part of the message.
     fn send_shared(

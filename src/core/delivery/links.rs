@@ -214,7 +214,11 @@ impl Fanout {
                     self.forward_concealed(stager, account, origin, message, target, &mut *share)
                 }
                 None => {
-                    let to = (target.link, target.queues.as_slice());
+                    let is_twin = |route: &&Arc<Link>| {
+                        route.kind == target.link.kind && route.name_hash == target.link.name_hash
+                    };
+                    let twin = self.preferred_routes.iter().find(is_twin).cloned();
+                    let to = (twin.as_ref().unwrap_or(target.link), target.queues.as_slice());
                     self.forward_to(stager, account, origin, message, to, &mut *share)
                 }
                 Some(shadow) => {

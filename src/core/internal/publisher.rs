@@ -244,6 +244,26 @@ impl Publisher {
         }
     }
 
+    /// Makes the next messages, of any account, take the routes that carry `subject` in `account`,
+    /// so that they arrive after the messages for that subject. A route cannot be used if it is
+    /// dedicated to the account, or leads to a Go server.
+    pub fn use_routes_of(&mut self, account: &Account, subject: &[u8]) {
+        let routes = RefCell::new(Vec::new());
+        let is_shared = |link: &&Arc<Link>| {
+            link.kind == Kind::Router && link.has_extensions && !link.one_account
+        };
+        self.fanout.any_receiver(account, subject, |receiver| {
+            routes.borrow_mut().extend(receiver.link().filter(is_shared).cloned());
+            false
+        });
+        self.fanout.preferred_routes = routes.into_inner();
+    }
+
+    /// Ends [`Publisher::use_routes_of`].
+    pub fn use_own_routes(&mut self) {
+        self.fanout.preferred_routes.clear();
+    }
+
     /// See [`Fanout::knows_listener`].
     pub fn knows_listener(&self, account: &Account, subject: &[u8]) -> bool {
         self.fanout.knows_listener(account, subject)

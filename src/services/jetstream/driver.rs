@@ -346,6 +346,25 @@ impl Host for Driver<'_> {
         budget.send(self.publisher, client, importer.map(Asker::importer).as_ref(), message)
     }
 
+    fn send_after_deliveries(
+        &mut self,
+        account: &str,
+        deliver_subject: &str,
+        replies_in: &str,
+        message: Outgoing<'_>,
+    ) -> bool {
+        if let Some(found) = self.subscriptions.accounts.get(account) {
+            let publisher = &mut *self.publisher;
+            self.subscriptions.budget.look_up(found, || {
+                publisher.use_routes_of(found, deliver_subject.as_bytes());
+                true
+            });
+        }
+        let is_received = self.send(replies_in, ClientId::API, message);
+        self.publisher.use_own_routes();
+        is_received
+    }
+
     fn send_shared(
         &mut self,
         account: &str,

@@ -4,7 +4,7 @@
 //! refused creation leaves no files.
 
 use super::info::InfoOptions;
-use super::request::{ApiResult, HandlerResult, Request};
+use super::request::{ApiResponse, ApiResult, HandlerResult, Request};
 use crate::shard::assets::consumer_builder::ConsumerBuilder;
 use crate::shard::assets::offline::{AssetList, MixedPage};
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
@@ -170,7 +170,12 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
             InfoOptions::REQUESTED.measured(request.asks_for_measures()),
             cx,
         );
-        Ok(Some(request.response(info.ok_or(ErrorKind::ConsumerNotFound)?)))
+        let info = info.ok_or(ErrorKind::ConsumerNotFound)?;
+        // A client that reads this info may conclude that it has received all messages.
+        let is_done = info.num_pending == 0;
+        let subject = info.config.as_ref().map(|config| &config.deliver_subject);
+        let follows = subject.filter(|it| is_done && !it.is_empty()).cloned();
+        Ok(Some(ApiResponse { follows, ..request.response(info) }))
     }
 
     pub(super) fn unacked(self, page: &UnackedRequest) -> HandlerResult {

@@ -93,6 +93,8 @@ pub(crate) struct ApiResponse {
     pub is_delayed: bool,
     /// The reply is sent once this change is durable.
     pub awaits: Option<SyncTarget>,
+    /// The reply must not overtake the deliveries to this subject.
+    pub follows: Option<String>,
 }
 
 impl ApiResponse {
@@ -105,6 +107,7 @@ impl ApiResponse {
             is_counted: true,
             is_delayed: false,
             awaits: None,
+            follows: None,
         }
     }
 
@@ -212,7 +215,11 @@ impl<'a> Request<'a> {
                 }
             } else {
                 let plain = Outgoing::answer(&message.reply, &json);
-                cx.out.send(replies_in, ClientId::API, Outgoing { header: &header, ..plain });
+                let reply = Outgoing { header: &header, ..plain };
+                match &response.follows {
+                    Some(to) => cx.out.send_after_deliveries(account, to, replies_in, reply),
+                    None => cx.out.send(replies_in, ClientId::API, reply),
+                };
             }
         }
 

@@ -470,6 +470,14 @@ impl LinkInput for Route {
             origin.redirected = true;
         }
 
+        if !established.link.one_account
+            && message.routed_by().starts_with(b"_R_.")
+            && server.core().is_system_account(account)
+        {
+            // Another thread relays this API reply, and must not overtake the staged deliveries.
+            io.hand_over_now();
+        }
+
         if may_be_traced(&message) {
             let subject = message.shown_as();
             // The route's import permissions apply to the trace destination.
