@@ -47,11 +47,13 @@ pub enum SideFile {
     Suspect,
     /// The folder of a stream's objects in remote storage, and its unfinished erasures.
     Remote,
+    /// The fact that blocks may have the bytes of messages that a snapshot has removed.
+    Erasing,
 }
 
 impl SideFile {
     /// Every kind of side file.
-    pub const ALL: [SideFile; 11] = [
+    pub const ALL: [SideFile; 12] = [
         SideFile::Lost,
         SideFile::Kept,
         SideFile::Reserved,
@@ -63,6 +65,7 @@ impl SideFile {
         SideFile::LostSubjects,
         SideFile::Suspect,
         SideFile::Remote,
+        SideFile::Erasing,
     ];
 
     /// The name of the file.
@@ -79,6 +82,7 @@ impl SideFile {
             SideFile::LostSubjects => "lost-subjects.db",
             SideFile::Suspect => "suspect.db",
             SideFile::Remote => "remote.db",
+            SideFile::Erasing => "erasing.db",
         }
     }
 
@@ -144,7 +148,8 @@ impl SideFile {
             | SideFile::RemovedIds
             | SideFile::LostSubjects
             | SideFile::Suspect
-            | SideFile::Remote => false,
+            | SideFile::Remote
+            | SideFile::Erasing => false,
             SideFile::LastLog => first.is_ascii_alphanumeric(),
         }
     }

@@ -485,7 +485,7 @@ impl Store for FileStore {
     }
 
     fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()> {
-        self.remove_deleted(deleted)
+        self.remove_deleted(deleted, &mut |_| Ok(()))
     }
 
     fn erase_absent(&mut self, first: StreamSequence, deleted: &[DeleteBlock]) -> StoreResult<()> {

@@ -1003,8 +1003,13 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes the messages of a replica's delete blocks.
-    pub(in crate::file) fn remove_deleted(&mut self, blocks: &[DeleteBlock]) -> StoreResult<()> {
+    /// Removes the messages of a replica's delete blocks. `announce` is called before each removal
+    /// of a single message.
+    pub(in crate::file) fn remove_deleted(
+        &mut self,
+        blocks: &[DeleteBlock],
+        announce: &mut dyn FnMut(&mut FileStore) -> StoreResult<()>,
+    ) -> StoreResult<()> {
         self.removable()?;
         for block in blocks {
             let (first, last, _) = block.state();
@@ -1025,6 +1030,7 @@ impl FileStore {
                     DeleteBlock::Set(set) => set.contains(live),
                 };
                 if listed {
+                    announce(self)?;
                     self.remove_one(live, Removal::Request)?;
                 }
                 seq = live + 1;

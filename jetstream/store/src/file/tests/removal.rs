@@ -417,6 +417,44 @@ fn sync_deleted_removes_the_sequences_deleted_on_the_leader() {
 }
 
 #[test]
+fn the_bytes_of_absent_messages_go_after_a_crash_at_every_call() {
+    let deleted = [9, 17, 20].map(|first| DeleteBlock::Range { first, count: 1 });
+    for (loses_power, has_journal) in [(false, false), (true, false), (true, true)] {
+        for call in 0.. {
+            let mut rig = Rig::small(300, |_| {});
+            rig.has_journal = has_journal;
+            rig.reopen();
+            for number in 1..=20 {
+                rig.put("a", &format!("<{number}>"));
+            }
+            rig.store().sync().unwrap();
+            rig.disk.set_fault(rig.disk.calls() + call, jetstream_disk::Fault::Crash);
+            let _ = rig.store().erase_absent(seq(2), &deleted);
+            let is_done = !rig.disk.is_crashed();
+            rig.close_roughly();
+            if loses_power {
+                rig.disk.power_loss();
+            } else {
+                rig.disk.kill_process();
+            }
+            rig.disk.clear_faults();
+            rig.open_undamaged();
+
+            rig.store().erase_absent(seq(2), &deleted).unwrap();
+            let dir = Rig::dir().join("msgs");
+            let files = rig.disk.list(&dir).unwrap();
+            let bytes = files.iter().flat_map(|it| rig.disk.read(&dir.join(&it.name)).unwrap());
+            let text = String::from_utf8_lossy(&Vec::from_iter(bytes)).into_owned();
+            let shown = Vec::from_iter((1..=20).filter(|it| text.contains(&format!("<{it}>"))));
+            assert_eq!((shown.len(), shown), (16, rig.sequences()), "call {call}");
+            if is_done {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
 fn encoded_state_lists_all_deleted_sequences() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 60);
