@@ -128,12 +128,12 @@ pub(super) fn awaits_blocks(message: &ReplicatedMessage, cx: &mut ReplicaTurn<'_
     access.is_some_and(|access| cx.entry.awaits_prefetch(access, &mut cx.engine))
 }
 
-/// Returns whether a replica may lack the epochs or message ids up to `last`, and has a leader that
-/// can send them.
+/// Returns whether a replica may lack the epochs or message ids up to `last`, and can expect a peer
+/// to send them. Without a leader, a crash has interrupted the installation of a peer's snapshot.
 fn can_fetch_records(last: StreamSequence, cx: &ReplicaTurn<'_>) -> bool {
     let leader = cx.group.raft().and_then(|raft| raft.leader());
-    cx.entry.stream().last_sequence() < last
-        && leader.is_some_and(|leader| leader != cx.facts.own && cx.facts.has_extensions(leader))
+    let can_send = |leader| leader != cx.facts.own && cx.facts.has_extensions(leader);
+    cx.entry.stream().last_sequence() < last && leader.is_none_or(can_send)
 }
 
 impl StreamReplica {

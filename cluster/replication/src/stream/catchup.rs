@@ -14,8 +14,8 @@ use super::apply::{Progress, StoreJob, awaits_blocks};
 use super::repair::{self, UnfetchedRange};
 use super::state::Phase;
 use super::transfer::{
-    EPOCHS, MAX_BYTES_PER_TURN, OVERHEAD, SOURCE_POSITIONS, SyncRequest, Transfer, json_header,
-    weight,
+    EPOCHS, LOST_SUBJECTS, MAX_BYTES_PER_TURN, OVERHEAD, REMOVED_IDS, SOURCE_POSITIONS,
+    SyncRequest, Transfer, adopt_records, json_header, weight,
 };
 use super::unserved::UnservedCatchUp;
 use crate::entries::stream::StreamOp;
@@ -23,6 +23,7 @@ use crate::facts::ClusterFacts;
 use crate::turn::ReplicaTurn;
 use cluster_raft::types::PeerId;
 use jetstream::shard::Level;
+use jetstream_api::headers;
 use jetstream_api::message::Incoming;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreError;
@@ -47,6 +48,8 @@ pub(super) struct CatchUp {
     /// Whether the [`SOURCE_POSITIONS`] of the open request have been passed to a job that saves
     /// them.
     has_positions: bool,
+    /// Whether the peer has sent ids of removed messages, or lost subjects.
+    has_records: bool,
     /// The open request is [urgent](SyncRequest::urgent).
     is_urgent: bool,
     /// When the progress was last logged.
@@ -163,14 +166,16 @@ impl CatchUp {
     }
 
     /// Returns the leader's source positions if `op`, which has this `header`, is the last message of
-    /// the catch-up, and the stream has sources on this server or on the leader. The replica adopts
-    /// the leader's epochs at that point, and one job saves both the positions and the epochs.
+    /// the catch-up, and there are positions, epochs, ids or lost subjects to save. One job saves
+    /// them all, because no catch-up would bring them again after that message and a crash.
     fn positions_to_save(
-        &self,
+        &mut self,
         op: &StreamOp,
         header: &[u8],
         replica: &mut Stream,
     ) -> Option<Repairs> {
+        self.has_records |=
+            [REMOVED_IDS, LOST_SUBJECTS].iter().any(|name| headers::value(header, name).is_some());
         let end = match op {
             StreamOp::Message(committed) => committed.after,
             StreamOp::Gap { first, count } => first.saturating_add(*count).saturating_sub(1),
@@ -180,11 +185,12 @@ impl CatchUp {
             return None;
         }
 
+        adopt_records(header, replica);
         let has_new_epochs = replica.import_epochs(json_header(header, EPOCHS));
         let sent: Option<ExportedPositions> = json_header(header, SOURCE_POSITIONS);
         let has_sources =
             !replica.config().sources.is_empty() || sent.as_ref().is_some_and(|it| !it.is_empty());
-        (has_sources || has_new_epochs)
+        (has_sources || has_new_epochs || self.has_records)
             .then(|| Repairs { positions: Some(sent), ..Repairs::default() })
     }
 }

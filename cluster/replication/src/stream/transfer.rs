@@ -17,6 +17,7 @@ use jetstream_api::headers;
 use jetstream_api::message::{Incoming, Outgoing};
 use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreResult;
+use jetstream_stream::Stream;
 use jetstream_util::time::Time;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -71,6 +72,16 @@ pub(crate) const COMMIT_INDEX: &str = "Nats-Commit-Index";
 /// The header with the ids of removed messages that are still in the duplicate window, as JSON. The
 /// last entry carries the last page of ids, and zero-length gaps before it carry the earlier pages.
 pub(crate) const REMOVED_IDS: &str = "Nats-Removed-Ids";
+
+/// Adopts the [`REMOVED_IDS`] and [`LOST_SUBJECTS`] in an entry's header.
+pub(super) fn adopt_records(header: &[u8], replica: &mut Stream) {
+    if let Some(ids) = json_header(header, REMOVED_IDS) {
+        replica.import_ids(ids);
+    }
+    if let Some(subjects) = json_header(header, LOST_SUBJECTS) {
+        replica.store().notify(move |store| store.import_lost_subjects(subjects));
+    }
+}
 
 /// Returns the number of bytes that an entry counts for in the limit per turn, the windows, the
 /// rate limit and the count of unsynced bytes. A large message is sent compressed, but is read and
@@ -323,12 +334,7 @@ impl Transfer {
         let Incoming { reply, header, payload, .. } = message;
         self.bytes -= payload.len() + OVERHEAD;
 
-        if let Some(ids) = json_header(&header, REMOVED_IDS) {
-            cx.entry.stream_mut().import_ids(ids);
-        }
-        if let Some(subjects) = json_header(&header, LOST_SUBJECTS) {
-            cx.entry.stream_mut().store().notify(move |store| store.import_lost_subjects(subjects));
-        }
+        adopt_records(&header, cx.entry.stream_mut());
         if let Some(commit) = json_header(&header, COMMIT_INDEX) {
             progress.fetched_at = progress.fetched_at.max(Index(commit));
         }

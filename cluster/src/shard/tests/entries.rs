@@ -43,6 +43,27 @@ fn duplicate_ids_are_detected_across_leader_changes_catch_ups_and_a_scale_down()
 
 #[test]
 #[ignore = "long"]
+fn the_ids_of_removed_messages_survive_a_kill_during_a_catch_up() {
+    for line in ["is at sequence", "complete"] {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "duplicate_window": 3_600_000_000_000_i64 }));
+        let away = cluster.followers("S")[0];
+        cluster.stop(away);
+        cluster.send_all(&[("s.a", "Nats-Msg-Id: 1", "x"), ("s.a", "Nats-Msg-Id: 2", "x")]);
+        cluster.call_ok("STREAM.PURGE.S", json!({}));
+        cluster.outdate_log("S");
+        cluster.start(away);
+        cluster.run_until(|it| it.log().contains(&format!("Catchup for stream 'A > S' {line}")));
+        cluster.kill(away, false);
+        cluster.start(away);
+        cluster.converge();
+        cluster.hand_over("S", away);
+        assert_eq!(cluster.send("s.a", "Nats-Msg-Id: 2", "x")["duplicate"], true, "{line}");
+    }
+}
+
+#[test]
+#[ignore = "long"]
 fn only_one_of_two_publishers_that_expect_the_same_revision_succeeds() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
