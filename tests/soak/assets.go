@@ -74,8 +74,12 @@ func (a assets) create(placement *jetstream.Placement) error {
 			})
 		}
 	}
+	eventConfig := jetstream.StreamConfig{Name: eventStream, MaxAge: maxAge}
+	if *extended {
+		eventConfig.Metadata = map[string]string{"remote_after": "1s"}
+	}
 	steps := []func(context.Context) error{
-		withWorkers("soak.events.", jetstream.StreamConfig{Name: eventStream, MaxAge: maxAge}),
+		withWorkers("soak.events.", eventConfig),
 		withWorkers("soak.jobs.", jetstream.StreamConfig{Name: jobStream, Retention: jetstream.WorkQueuePolicy}),
 		func(ctx context.Context) error {
 			return errorOf(a.js.CreateKeyValue(ctx, jetstream.KeyValueConfig{Bucket: bucket, Replicas: 3, Placement: placement}))
@@ -89,6 +93,14 @@ func (a assets) create(placement *jetstream.Placement) error {
 		},
 	}
 	return inParallel(steps, func(step func(context.Context) error) error { return retry("creating the streams", step) })
+}
+
+// fillBlocks publishes events that no worker reads, so that blocks fill and leave the disk before their messages expire.
+func (a assets) fillBlocks() {
+	for range time.Tick(time.Second) {
+		// A publish that fails during an event need not be repeated.
+		_ = a.js.Conn().Publish("soak.events.filler", make([]byte, 50_000))
+	}
 }
 
 func createMirror(leaf *nats.Conn) error {

@@ -40,6 +40,7 @@ var (
 	interval     = flag.Duration("interval", defaultInterval, "the rest between two operations of a workload")
 	patience     = flag.Duration("patience", 100*time.Second, "how long the workloads may take to catch up after an event")
 	quick        = flag.Bool("quick", false, "keep the readers that take up to 90 s to recover off the victim of a fault or an upgrade")
+	extended     = flag.Bool("extended", false, "turn on the audit log, the sender header, a policy and remote storage, which only this server has")
 	roaming      = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to n0")
 	churnServers = flag.Int("churn", 0, "instead of applications and events, create and discard things for --duration, on 1 or 3 servers")
 )
@@ -153,6 +154,9 @@ func (s *soak) start() (err error) {
 		s.assets.js = must(jetstream.New(connect(urlsOf(s.hub[0]))))
 		err = errors.Join(s.assets.create(&jetstream.Placement{Tags: []string{tagWithout(spare)}}), createMirror(connect(urlsOf(s.leaf))))
 		err = errors.Join(err, s.assets.overhearCreations(&s.ledger))
+		if *extended {
+			go s.assets.fillBlocks()
+		}
 	}
 	if err != nil {
 		return err

@@ -4,6 +4,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 
@@ -63,6 +65,11 @@ func (s *soak) startServers() error {
 			}
 		}
 		n.Settings = fmt.Sprintf(hubSettings, strings.Join(tags, ", "), leafnodes, mqtt)
+		if *extended {
+			if err := extend(n); err != nil {
+				return err
+			}
+		}
 		s.hub = append(s.hub, n)
 		remotes = append(remotes, strconv.Quote("nats://a:p@"+leafnodes))
 		brokers = append(brokers, mqtt)
@@ -93,6 +100,16 @@ func (s *soak) startServers() error {
 		return err
 	}
 	return inParallel(s.cluster.Nodes, checkProcessors)
+}
+
+// extend turns on the features that --extended names.
+func extend(n *rig.Node) error {
+	dir, err := filepath.Abs(*directory)
+	archive := filepath.Join(dir, "archive")
+	n.Settings = strings.Replace(n.Settings, "jetstream: enabled", `jetstream: enabled, sender_header: ["soak.>"]`, 1)
+	n.Settings += fmt.Sprintf("audit_log: %q\n", filepath.Join(dir, n.Name+".audit"))
+	n.JetStream += fmt.Sprintf(`, remote_storage { url: %q }, policies: [{ consumer: "*", metadata { nak_backoff: "1s,1m" } }]`, archive)
+	return errors.Join(err, os.MkdirAll(archive, 0o700))
 }
 
 func (s *soak) addServer(name, domain string) (*rig.Node, error) {
