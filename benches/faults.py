@@ -84,16 +84,18 @@ class Client:
     """Sends one request at a time, and moves to the next server when a request fails."""
 
     def __init__(self, addresses):
-        self.addresses, self.connection = collections.deque(addresses), None
+        self.addresses, self.connection, self.requests = collections.deque(addresses), None, 0
 
     def request(self, subject, body=b"", message_id=None):
         """Returns the result, or None after an error or two seconds of silence."""
         deadline, replies = time.monotonic() + 2, []
+        self.requests += 1
         with contextlib.suppress(*requester.ERRORS):
             self.connection = self.connection or requester.Connection(self.addresses[0], 2)
-            self.connection.publish(subject, body, 0, message_id)
+            self.connection.publish(subject, body, self.requests, message_id)
             while not replies and time.monotonic() < deadline:
-                replies = self.connection.receive(0.1)
+                # A new leader can acknowledge an earlier message a second time.
+                replies = [reply for reply in self.connection.receive(0.1) if reply.subject.endswith(f".{self.requests}")]
         if replies and (result := requester.api_result(replies[0])):
             return result
         self.close()
