@@ -1,6 +1,5 @@
 //! Removing messages by request, limit, age or schedule, and freeing their disk space.
 
-mod absent;
 mod compaction;
 mod expiry;
 mod full_disk_purge;

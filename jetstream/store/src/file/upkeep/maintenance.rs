@@ -143,7 +143,7 @@ impl FileStore {
     }
 
     /// Rewrites the blocks with bytes that must go. A remote block is recalled first.
-    pub(in crate::file) fn rewrite_marked_blocks(&mut self) -> StoreResult<()> {
+    pub(super) fn rewrite_marked_blocks(&mut self) -> StoreResult<()> {
         let mut lowest = 0;
         while let Some(index) = self.maintenance.erase.range(lowest..).next().copied() {
             match self.blocks.position_of_block(index) {

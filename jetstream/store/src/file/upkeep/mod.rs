@@ -1,6 +1,7 @@
 //! Maintenance and repair: summaries, the index file, source positions, lost messages, and
 //! moving blocks to remote storage.
 
+mod absent;
 mod index_file;
 mod maintenance;
 pub(super) mod remote;
