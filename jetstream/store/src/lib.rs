@@ -687,7 +687,7 @@ pub trait Store: Send {
     /// limit displaces the next message.
     fn prepare_removal(&mut self) -> StoreResult<()>;
 
-    /// Like [`Store::remove`], and overwrites the message's bytes.
+    /// Like [`Store::remove`], and overwrites the message's bytes, even if the message is gone.
     fn erase(
         &mut self,
         sequence: StreamSequence,

@@ -374,11 +374,11 @@ impl Store for FileStore {
         sequence: StreamSequence,
         random: &mut dyn RandomSource,
     ) -> StoreResult<bool> {
-        if self.maintenance.remote.is_some() {
-            self.removable()?;
-            if let Some(is_removed) = self.erase_later(sequence.get())? {
-                return Ok(is_removed);
-            }
+        self.erase_remains(sequence.get())?;
+        if self.maintenance.remote.is_some()
+            && let Some(is_removed) = self.erase_later(sequence.get())?
+        {
+            return Ok(is_removed);
         }
         self.erase_message(sequence.get(), random)
     }

@@ -455,6 +455,51 @@ fn the_bytes_of_absent_messages_go_after_a_crash_at_every_call() {
 }
 
 #[test]
+fn a_repeated_erasure_removes_the_bytes_after_a_crash_at_every_call() {
+    let crashes = [(false, false), (false, true), (true, false), (true, true)];
+    // The first message, the end of a block, the middle of one, the last message, and the only one.
+    let erased = [(1, 20), (9, 20), (12, 20), (20, 20), (1, 1)];
+    for ((loses_power, has_journal), (number, count)) in
+        crashes.into_iter().flat_map(|crash| erased.map(|it| (crash, it)))
+    {
+        for call in 0.. {
+            let mut rig = Rig::small(300, |_| {});
+            rig.has_journal = has_journal;
+            rig.reopen();
+            for number in 1..=count {
+                rig.put("a", &format!("<{number}>"));
+            }
+            rig.store().sync().unwrap();
+            rig.disk.set_fault(rig.disk.calls() + call, jetstream_disk::Fault::Crash);
+            let _ = rig.store().erase(seq(number), &mut TestRandom(1));
+            let is_done = !rig.disk.is_crashed();
+            rig.close_roughly();
+            if loses_power {
+                rig.disk.power_loss();
+            } else {
+                rig.disk.kill_process();
+            }
+            rig.disk.clear_faults();
+            rig.open_undamaged();
+
+            let case = format!("{number} of {count}, call {call}, {loses_power}, {has_journal}");
+            let repeated = rig.store().erase(seq(number), &mut TestRandom(1));
+            assert!(matches!(repeated, Ok(_) | Err(StoreError::MessageNotFound)), "{case}");
+            for path in rig.disk.file_paths() {
+                let text = String::from_utf8_lossy(&rig.disk.read(&path).unwrap()).into_owned();
+                assert!(!text.contains(&format!("<{number}>")), "{case}: {path:?}");
+            }
+            rig.reopen();
+            let others = Vec::from_iter((1..=count).filter(|it| *it != number));
+            assert_eq!((rig.sequences(), rig.state().last_seq), (others, seq(count)), "{case}");
+            if is_done {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
 fn encoded_state_lists_all_deleted_sequences() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 60);

@@ -1,4 +1,5 @@
-//! Removing the messages that a snapshot of the stream lacks.
+//! Removing the bytes of absent messages: those that a snapshot of the stream lacks, and those
+//! whose erasure a crash has interrupted.
 //!
 //! A snapshot does not say why a message is gone. It may have been erased, so every block that
 //! loses a message is rewritten. After a crash, the replica installs the snapshot again, but cannot
@@ -10,6 +11,7 @@ use crate::error::StoreResult;
 use crate::file::FileStore;
 use crate::file::block::Block;
 use crate::file::format::files::disk_error;
+use crate::file::format::record::RecordKind;
 use jetstream_disk::{SideFile, remove_file_if_exists, write_new};
 
 impl FileStore {
@@ -54,6 +56,38 @@ impl FileStore {
         }
     }
 
+    /// Removes the record of a message that is already gone. A crash after an erasure's tombstone
+    /// leaves that record, and the client or the replica's log then repeats the erasure.
+    pub(in crate::file) fn erase_remains(&mut self, seq: u64) -> StoreResult<()> {
+        self.removable()?;
+        let position = self.blocks.position_at_or_after(seq);
+        let Some(block) = self.blocks.get(position) else { return Ok(()) };
+        let index = block.index();
+        // A remote block has its erasures in `remote.db` before their tombstones are written.
+        let may_remain = block.file().first_seq() <= seq
+            && !block.is_live(seq)
+            && !self.is_remote(position)
+            && !self.keys.is_encrypted();
+        if !may_remain || self.failed.is_some() {
+            return Ok(());
+        }
+
+        let mut remains = false;
+        self.visit_records(position, |record, _| {
+            remains |= record.kind == RecordKind::Message && record.seq == seq;
+        })?;
+        if !remains {
+            return Ok(());
+        }
+        self.maintenance.erase.insert(index);
+        self.index.mark_stale();
+        match self.finish_rewrites() {
+            // On a full disk, the block stays marked for the maintenance.
+            Err(error) if error.is_passing() && self.failed.is_none() => Ok(()),
+            finished => finished,
+        }
+    }
+
     /// A full disk is no error, because the removals may be what frees it.
     fn write_erasing_marker(&self) -> StoreResult<()> {
         let (disk, dir) = (self.files.disk(), &self.files.paths().dir);
@@ -83,6 +117,11 @@ impl FileStore {
                 self.index.mark_stale();
             }
         }
+        self.finish_rewrites()
+    }
+
+    /// Durably rewrites the marked blocks, and removes the journal's copies of their messages.
+    fn finish_rewrites(&mut self) -> StoreResult<()> {
         self.sync_now()?;
         self.rewrite_marked_blocks()?;
         self.sync_directories()?;
