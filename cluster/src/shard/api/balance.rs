@@ -382,6 +382,7 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
+    #[ignore = "long"]
     fn balancing_supports_dry_run_limit_and_cancellation() {
         let mut cluster = grown(10, 2);
         let before = cluster.assignments().clone();

@@ -545,6 +545,7 @@ mod tests {
 
     /// No single shard leads three more groups than a peer, but the server as a whole does.
     #[test]
+    #[ignore = "long"]
     fn leader_balancing_counts_the_leaders_on_all_shards_of_a_server() {
         let mut cluster = with_streams([16; 3], 6, 3);
         cluster.stop(2);

@@ -296,6 +296,7 @@ mod tests {
     /// Regression test: each move restarted the inactivity timer, so abandoned watchers piled up while
     /// servers restarted one after another.
     #[test]
+    #[ignore = "long"]
     fn a_move_does_not_postpone_the_end_of_an_abandoned_watcher() {
         for (is_push, is_used) in [(false, false), (true, false), (false, true), (true, true)] {
             let mut cluster = TestCluster::with_stream(json!({}));

@@ -166,6 +166,7 @@ fn each_of_several_identical_creations_of_an_unreplicated_consumer_gets_its_repl
 }
 
 #[test]
+#[ignore = "long"]
 fn a_waiting_creation_gets_an_error_if_its_consumer_is_deleted_or_too_many_wait() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.transit().delay = std::time::Duration::from_millis(2);

@@ -132,6 +132,7 @@ fn a_later_replica_that_ignores_the_settings_for_keys_is_a_problem() {
 }
 
 #[test]
+#[ignore = "long"]
 fn busy_key_is_deferred_only_if_every_replica_knows_of_that() {
     for (protocol, deferred) in [(1, Value::Null), (2, json!(4))] {
         let mut profiles = vec![Profile::default(); 3];

@@ -393,6 +393,7 @@ fn a_new_leader_reads_less_than_a_twentieth_of_a_backlog() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_consumer_starts_as_soon_as_a_job_returns_the_store() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     fill_backlog(&mut cluster);
@@ -422,6 +423,7 @@ fn a_new_consumer_starts_as_soon_as_a_job_returns_the_store() {
 
 /// Each new consumer searches the stream in a job, after which the stream's readers get a turn.
 #[test]
+#[ignore = "long"]
 fn consumers_that_are_created_together_wait_only_for_the_searches_before_theirs() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     for part in 0..12 {

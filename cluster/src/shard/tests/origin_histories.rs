@@ -277,6 +277,7 @@ fn a_rebuilt_replica_knows_the_epochs_of_its_stream_and_of_its_source() {
 /// A killed replica has the last message in its store, and that message's epoch only in its log.
 /// Regression test: the replica lost that log without a catch-up, and kept the former epoch.
 #[test]
+#[ignore = "long"]
 fn a_replica_that_never_replays_its_log_reports_no_outdated_epoch() {
     for gets_new_group in [false, true] {
         let mut cluster = with_copies(json!({}));

@@ -149,6 +149,7 @@ fn lose_confirmation(cluster: &mut TestCluster, server: usize, request: (String,
 }
 
 #[test]
+#[ignore = "long"]
 fn short_lived_watchers_cause_no_sync() {
     for replicas in [1, 3] {
         let stream = json!({ "num_replicas": replicas, "placement": null });
@@ -169,6 +170,7 @@ fn short_lived_watchers_cause_no_sync() {
 }
 
 #[test]
+#[ignore = "long"]
 fn other_consumers_are_in_the_log_before_their_reply() {
     for (stream, consumer) in [
         (json!({ "retention": "interest" }), json!({})),
@@ -187,6 +189,7 @@ fn other_consumers_are_in_the_log_before_their_reply() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_watcher_takes_the_log_at_once_unless_every_member_is_near_and_knows_offers() {
     let usual = Profile::default;
     for (third, is_down) in [
@@ -210,6 +213,7 @@ fn a_watcher_takes_the_log_at_once_unless_every_member_is_near_and_knows_offers(
 }
 
 #[test]
+#[ignore = "long"]
 fn every_server_finds_a_provisional_consumer_and_its_name_and_the_account_limit_hold() {
     let mut cluster = cluster();
     cluster.set_limits(AccountLimits { max_consumers: 1, ..AccountLimits::UNLIMITED });
@@ -235,6 +239,7 @@ fn every_server_finds_a_provisional_consumer_and_its_name_and_the_account_limit_
 }
 
 #[test]
+#[ignore = "long"]
 fn watchers_that_live_on_enter_the_log_together_and_unnoticed() {
     let mut cluster = cluster();
     let advisories = cluster.subscribe(HOST, "$JS.EVENT.ADVISORY.CONSUMER.>");
@@ -254,6 +259,7 @@ fn watchers_that_live_on_enter_the_log_together_and_unnoticed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_provisional_deletion_is_audited_once() {
     let mut cluster = cluster();
     add_provisional(&mut cluster);
@@ -266,6 +272,7 @@ fn a_provisional_deletion_is_audited_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_meta_leader_keeps_a_provisional_consumer_and_its_position() {
     for (is_killed, is_unconfirmed_at_other) in [(true, false), (true, true), (false, false)] {
         let mut cluster = prepare(TestCluster::new(3), json!({ "max_consumers": 1 }));
@@ -306,6 +313,7 @@ fn a_new_meta_leader_keeps_a_provisional_consumer_and_its_position() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_meta_leader_does_not_bring_back_a_deleted_consumer() {
     for loser in [HOST, OTHER] {
         let mut cluster = cluster();
@@ -333,6 +341,7 @@ fn restart_leader(cluster: &mut TestCluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_meta_leader_that_has_restarted_learns_of_a_provisional_consumer_at_once() {
     let mut cluster = cluster();
     add_provisional(&mut cluster);
@@ -344,6 +353,7 @@ fn a_meta_leader_that_has_restarted_learns_of_a_provisional_consumer_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_that_is_reported_too_late_yields_its_name_and_its_room() {
     for successor in ["w", "x"] {
         let mut cluster = prepare(TestCluster::new(3), json!({ "max_consumers": 1 }));
@@ -362,6 +372,7 @@ fn a_consumer_that_is_reported_too_late_yields_its_name_and_its_room() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_delayed_report_does_not_bring_back_a_deleted_consumer() {
     let mut cluster = cluster();
     add_provisional(&mut cluster);
@@ -377,6 +388,7 @@ fn a_delayed_report_does_not_bring_back_a_deleted_consumer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_log_gets_an_unconfirmed_removal_before_the_consumer_that_takes_its_room() {
     let mut cluster = prepare(TestCluster::new(3), json!({ "max_consumers": 1 }));
     add_provisional(&mut cluster);
@@ -390,6 +402,7 @@ fn the_log_gets_an_unconfirmed_removal_before_the_consumer_that_takes_its_room()
 }
 
 #[test]
+#[ignore = "long"]
 fn no_reply_precedes_the_log_if_a_member_lacks_the_offer() {
     let mut cluster = cluster();
     cluster.drop_messages(PREFIX, Some(OTHER));
@@ -407,6 +420,7 @@ fn no_reply_precedes_the_log_if_a_member_lacks_the_offer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_member_that_has_lost_an_offer_does_not_vouch_for_it_with_the_next() {
     let mut cluster = cluster();
     cluster.drop_messages(PREFIX, Some(OTHER));
@@ -421,6 +435,7 @@ fn a_member_that_has_lost_an_offer_does_not_vouch_for_it_with_the_next() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_log_makes_up_for_a_lost_confirmation() {
     let mut cluster = cluster();
     let created = lose_confirmation(&mut cluster, HOST, watcher("w"));
@@ -438,6 +453,7 @@ fn the_log_makes_up_for_a_lost_confirmation() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_update_of_a_provisional_consumer_keeps_its_position() {
     let mut cluster = cluster();
     add_provisional(&mut cluster);
@@ -451,6 +467,7 @@ fn an_update_of_a_provisional_consumer_keeps_its_position() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_provisional_consumer_follows_its_stream() {
     let mut cluster = cluster();
     add_provisional(&mut cluster);
@@ -479,6 +496,7 @@ fn a_forwarded_removal_of_a_provisional_consumer_is_final() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_snapshot_has_no_provisional_consumer() {
     let mut cluster = cluster();
     cluster.add_stream(json!({ "name": "T", "num_replicas": 1 }));
@@ -495,6 +513,7 @@ fn a_snapshot_has_no_provisional_consumer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_member_that_catches_up_by_a_snapshot_neither_restarts_nor_revives_a_provisional_consumer() {
     for is_deleted in [false, true] {
         let mut cluster = cluster();

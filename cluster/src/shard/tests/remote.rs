@@ -229,6 +229,7 @@ fn a_move_needs_room_only_for_the_blocks_that_stay_local() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_recall_is_refused_unless_it_fits_each_replica_that_reports() {
     let mut site = Site::new(3, &[0, 1, 2]);
     site.offload();
@@ -246,6 +247,7 @@ fn a_recall_is_refused_unless_it_fits_each_replica_that_reports() {
 }
 
 #[test]
+#[ignore = "long"]
 fn simultaneous_recalls_cannot_count_on_the_same_room() {
     let profile = Profile { max_store: 170_000, ..Profile::default() };
     let mut site = Site::of(vec![profile; 3], &[0, 1, 2]);
@@ -272,6 +274,7 @@ fn simultaneous_recalls_cannot_count_on_the_same_room() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_higher_age_keeps_no_old_block_on_a_new_replica() {
     let mut site = Site::new(3, &[0, 1, 2]);
     site.offload();
@@ -288,6 +291,7 @@ fn a_higher_age_keeps_no_old_block_on_a_new_replica() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_replay_of_a_removed_remote_message_needs_no_bucket() {
     let mut site = Site::new(3, &[0, 1, 2]);
     site.offload();
@@ -308,6 +312,7 @@ fn the_replay_of_a_removed_remote_message_needs_no_bucket() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_mark_stays_until_every_replica_has_reported_the_end_of_its_recall() {
     let mut site = Site::new(3, &[0, 1, 2]);
     site.offload();

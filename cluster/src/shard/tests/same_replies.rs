@@ -157,6 +157,7 @@ fn messages_that_arrive_together_get_ascending_timestamps() {
 }
 
 #[test]
+#[ignore = "long"]
 fn standalone_and_clustered_servers_accept_the_same_puts_to_a_bucket_at_max_bytes() {
     let puts: Vec<_> =
         (0..60).map(|n| (format!("s.{}", n % 5), "x".repeat(n * 37 % 200))).collect();

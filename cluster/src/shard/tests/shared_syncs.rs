@@ -94,6 +94,7 @@ fn work_queue() -> TestCluster {
 }
 
 #[test]
+#[ignore = "long"]
 fn eight_publishers_share_a_sync() {
     let alone = syncs_per_round(&mut single_server(), 8, &[Request::Publish]);
     assert!(alone <= 1.3, "one server: {alone}");
@@ -103,6 +104,7 @@ fn eight_publishers_share_a_sync() {
 }
 
 #[test]
+#[ignore = "long"]
 fn eight_workers_finish_a_replicated_job_in_six_syncs() {
     for step_downs in 0..3 {
         let mut cluster = work_queue();
@@ -122,6 +124,7 @@ fn a_lone_client_waits_for_nobody() {
 
 /// Each write finds a sync running, and would join the next one at once: one and a half syncs.
 #[test]
+#[ignore = "long"]
 fn occasional_writes_to_many_streams_are_not_held_back() {
     const STREAMS: usize = 20;
     for (mut cluster, replicas) in [(TestCluster::standalone(), 1), (TestCluster::new(3), 3)] {

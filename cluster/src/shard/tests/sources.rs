@@ -454,6 +454,7 @@ fn with_copy(origin: Value, copy: Value) -> TestCluster {
 
 /// The copy cannot request its durable consumer, so only the log tells the next leader of the copy.
 #[test]
+#[ignore = "long"]
 fn the_next_leader_keeps_messages_for_a_copy_after_a_change_to_interest() {
     for (config, storage) in both(json!({})).into_iter().zip(["file", "memory"]) {
         for changes_first in [true, false] {

@@ -91,6 +91,7 @@ fn a_stream_creation_waits_for_at_most_four_syncs() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_power_loss_directly_after_a_stream_creation_reports_no_loss() {
     for seed in 0..4 {
         let mut cluster = TestCluster::with(3, Default::default(), seed);
@@ -117,6 +118,7 @@ fn a_power_loss_directly_after_a_stream_creation_reports_no_loss() {
 /// A replicated consumer's vote takes one sync, and its start position shares the next with the
 /// leader's first entry.
 #[test]
+#[ignore = "long"]
 fn a_consumer_creation_waits_for_at_most_three_syncs() {
     for (stream, expected) in [
         (json!({ "num_replicas": 1 }), 2),

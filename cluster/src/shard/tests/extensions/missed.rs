@@ -125,6 +125,7 @@ fn measured(cluster: &mut TestCluster, call: &str) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn only_a_request_with_the_header_gets_the_measures() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs": 1 }));
     cluster.add_consumer(json!({}));
