@@ -47,7 +47,7 @@ pub enum SideFile {
     Suspect,
     /// The folder of a stream's objects in remote storage, and its unfinished erasures.
     Remote,
-    /// The fact that blocks may have the bytes of messages that a snapshot has removed.
+    /// The erased message whose bytes may remain, or none after the removals of a snapshot.
     Erasing,
 }
 

@@ -694,6 +694,11 @@ pub trait Store: Send {
         random: &mut dyn RandomSource,
     ) -> StoreResult<bool>;
 
+    /// Whether a crash has left an erasure for [`Store::erase_absent`] to finish.
+    fn has_unfinished_erasure(&self) -> bool {
+        false
+    }
+
     /// Removes all messages, and returns their number. The last sequence is unchanged.
     fn purge(&mut self) -> StoreResult<u64>;
 

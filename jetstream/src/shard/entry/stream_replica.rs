@@ -402,7 +402,9 @@ impl StreamEntry {
             self.hold_mark(GroupId::default(), cx);
         }
         let first = self.stream.state().first_seq.max(StreamSequence::new(1));
-        let is_slow = (first < state.first || !state.deleted.is_empty()) && self.changes_slowly();
+        let removes = first < state.first || !state.deleted.is_empty();
+        let is_slow = (removes && self.changes_slowly())
+            || self.stream.store().with(|store| store.has_unfinished_erasure());
         let state = state.clone();
         let remove = move |store: &mut dyn Store| remove_absent(store, &state).map(|()| state);
         let finish = |stream: &mut Stream, state: StoreResult<_>, now| {

@@ -374,13 +374,11 @@ impl Store for FileStore {
         sequence: StreamSequence,
         random: &mut dyn RandomSource,
     ) -> StoreResult<bool> {
-        self.erase_remains(sequence.get())?;
-        if self.maintenance.remote.is_some()
-            && let Some(is_removed) = self.erase_later(sequence.get())?
-        {
-            return Ok(is_removed);
-        }
-        self.erase_message(sequence.get(), random)
+        self.erase_with_marker(sequence.get(), random)
+    }
+
+    fn has_unfinished_erasure(&self) -> bool {
+        self.files.has_file(&self.erasing_marker()).unwrap_or(true)
     }
 
     fn purge(&mut self) -> StoreResult<u64> {

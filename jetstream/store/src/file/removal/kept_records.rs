@@ -39,7 +39,13 @@ impl KeptRecords {
             had_last |= raw.seq == last.seq;
             // Tombstones and skips are re-encoded, because a record that has overwritten a message
             // is as long as that message.
-            match raw.kind {
+            // A Go server does not take the last sequence from a tombstone, and would reuse it.
+            let is_dead_end = raw.seq == last.seq && raw.seq > previous && !block.is_live(raw.seq);
+            let kind = match raw.kind {
+                RecordKind::Message if is_dead_end => RecordKind::Erased,
+                kind => kind,
+            };
+            match kind {
                 RecordKind::Message => {
                     let is_repeated = raw.seq <= previous;
                     previous = previous.max(raw.seq);

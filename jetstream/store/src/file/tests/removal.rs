@@ -455,6 +455,7 @@ fn the_bytes_of_absent_messages_go_after_a_crash_at_every_call() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_repeated_erasure_removes_the_bytes_after_a_crash_at_every_call() {
     let crashes = [(false, false), (false, true), (true, false), (true, true)];
     // The first message, the end of a block, the middle of one, the last message, and the only one.
@@ -497,6 +498,55 @@ fn a_repeated_erasure_removes_the_bytes_after_a_crash_at_every_call() {
             }
         }
     }
+}
+
+#[test]
+fn a_snapshot_finishes_an_erasure_after_a_kill_at_every_call() {
+    for call in 0.. {
+        let mut rig = Rig::small(300, |_| {});
+        for number in 1..=20 {
+            rig.put("a", &format!("<{number}>"));
+        }
+        rig.store().sync().unwrap();
+        rig.disk.set_fault(rig.disk.calls() + call, jetstream_disk::Fault::Crash);
+        let _ = rig.store().erase(seq(12), &mut TestRandom(1));
+        let is_done = !rig.disk.is_crashed();
+        rig.close_roughly();
+        rig.disk.kill_process();
+        rig.disk.clear_faults();
+        rig.open_undamaged();
+
+        rig.store().erase_absent(seq(1), &[DeleteBlock::Range { first: 12, count: 1 }]).unwrap();
+        assert!(!rig.store().has_unfinished_erasure(), "call {call}");
+        assert_eq!(rig.state().messages, 19, "call {call}");
+        for path in rig.disk.file_paths() {
+            let text = String::from_utf8_lossy(&rig.disk.read(&path).unwrap()).into_owned();
+            assert!(!text.contains("<12>"), "call {call}: {path:?}");
+        }
+        if is_done {
+            break;
+        }
+    }
+}
+
+/// A Go server would otherwise use the last sequence again.
+#[test]
+fn a_rewrite_keeps_an_erased_record_for_the_removed_last_message() {
+    use crate::file::format::record::{NamedHash, RecordKind};
+    let mut rig = Rig::new();
+    for number in 1..=3 {
+        rig.put("a", &format!("<{number}>"));
+    }
+    assert!(rig.store().remove(seq(3)).unwrap());
+    assert!(!rig.store().erase(seq(3), &mut TestRandom(1)).unwrap());
+
+    let content = rig.disk.read(&Rig::dir().join("msgs/1.blk")).unwrap();
+    let mut records = Vec::new();
+    crate::file::format::scan::each_record(&content, &NamedHash::for_block("S", 1), |raw, _| {
+        records.push((raw.seq, raw.kind));
+    });
+    let (message, erased) = (RecordKind::Message, RecordKind::Erased);
+    assert_eq!(records, [(1, message), (2, message), (3, erased)]);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! moving blocks to remote storage.
 
 mod absent;
+mod erasure;
 mod index_file;
 mod maintenance;
 pub(super) mod remote;
