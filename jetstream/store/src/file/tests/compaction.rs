@@ -179,6 +179,7 @@ fn compaction_keeps_interior_deletes_and_ends_the_block_at_its_last_message() {
                 assert!(rig.remove(number));
             }
             rig.roll();
+            rig.put("foo", "");
             let deletes = |rig: &mut Rig| {
                 let block = &rig.store().blocks[0];
                 (block.first().seq, block.last().seq, block.deleted().iter().collect::<Vec<_>>())
@@ -186,7 +187,7 @@ fn compaction_keeps_interior_deletes_and_ends_the_block_at_its_last_message() {
             assert_eq!(deletes(rig), (2, 6, vec![3, 4, 6]));
             rig.store().rewrite_live(0).unwrap();
             assert_eq!(deletes(rig), (2, 5, vec![3, 4]));
-            assert_eq!(rig.shape(), (2, 2, 6));
+            assert_eq!(rig.shape(), (3, 2, 7));
             rig.lose_index();
             assert_eq!(deletes(rig), (2, 5, vec![3, 4]));
             assert!(rig.remove(5));
@@ -194,7 +195,7 @@ fn compaction_keeps_interior_deletes_and_ends_the_block_at_its_last_message() {
             assert_eq!(deletes(rig), (2, 2, vec![]));
             rig.lose_index();
             assert_eq!(deletes(rig), (2, 2, vec![]));
-            assert_eq!(rig.shape(), (1, 2, 6));
+            assert_eq!(rig.shape(), (2, 2, 7));
         },
     );
 }
