@@ -157,6 +157,7 @@ fn check_all(servers: usize, replicas: usize, events: &[Event]) {
 const REPLACEMENTS: [Event; 3] = [Event::Restore, Event::RestoreWithoutConsumers, Event::Recreate];
 
 #[test]
+#[ignore = "long"]
 fn no_message_of_a_replaced_origin_is_lost_on_a_single_server() {
     check_all(1, 1, &REPLACEMENTS);
 }

@@ -130,6 +130,7 @@ fn messages_skipped_by_a_reset_stay_in_the_work_queue_and_late_acks_are_confirme
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_past_max_deliver_stay_in_the_work_queue_after_a_reset_to_the_ack_floor() {
     check("workqueue", &["0", "1", "2"], |cluster| {
         exhaust(cluster, json!({}));

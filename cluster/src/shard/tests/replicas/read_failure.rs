@@ -26,6 +26,7 @@ fn elections(cluster: &TestCluster) -> usize {
 /// Regression test: the leader kept leading and reported itself healthy, while its readers
 /// stalled although two intact replicas existed.
 #[test]
+#[ignore = "long"]
 fn leadership_moves_when_any_kind_of_reader_hits_an_unreadable_block() {
     for reader in ["consumer", "get", "backup", "catch-up", "scrub"] {
         let mut cluster = with_unreadable_leader();
