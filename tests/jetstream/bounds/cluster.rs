@@ -258,9 +258,7 @@ fn gets_that_wait_for_a_quorum_stay_within_their_share_of_the_working_memory() {
     client.publish("S", "");
     (0..3).filter(|n| *n != leader).for_each(|n| cluster.pause(n));
     let meter = Meter::start(&cluster[leader]);
-    // Once the leader has stepped down, further gets wait for a leader, under another bound.
-    let paused = std::time::Instant::now();
-    for n in (0..10_000).take_while(|n| *n < 1_000 || paused.elapsed().as_secs() < 8) {
+    for n in 0..10_000 {
         client.send("$JS.API.STREAM.MSG.GET.S", &long_subject(n, 3500), &[], br#"{"seq":1}"#);
         if n % 200 == 0 {
             client.flush();
