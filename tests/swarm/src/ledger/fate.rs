@@ -630,8 +630,7 @@ impl<'a> Judge<'a> {
             _ if name == message.stream() => ttl,
             _ => Duration::MAX,
         };
-        let latest = stay.until.saturating_add(self.ledger.stamp_lead);
-        Removed::by("it has expired", is_possible, is_past(latest, age))
+        Removed::by("it has expired", is_possible, is_past(stay.until, age))
     }
 
     fn evicted(&self, name: &str, stay: Stay) -> Removed {

@@ -277,9 +277,6 @@ pub(crate) struct Ledger {
     syncs_late: bool,
     /// How far the times that two servers use may be apart.
     clock_skew: Duration,
-    /// How far a server that is outvoted may stamp its messages ahead. The simulator lacks the
-    /// driver's correction of its clock.
-    stamp_lead: Duration,
     messages: Vec<Published>,
     streams: BTreeMap<String, Stream>,
     /// The first message after the last check.
@@ -310,14 +307,10 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     pub(crate) fn new(setup: &Setup) -> Ledger {
-        // A clock that differs by more than a minute expires nothing early.
-        let (outvoted, tolerated): (Vec<u64>, Vec<u64>) =
-            setup.clocks_ahead.iter().partition(|millis| **millis > 60_000);
-        let longest =
-            |millis: Vec<u64>| Duration::from_millis(millis.into_iter().fold(0, u64::max));
+        // The servers correct a clock that differs by more than a minute.
+        let uncorrected = setup.clocks_ahead.iter().copied().filter(|millis| *millis <= 60_000);
         let mut ledger = Ledger {
-            clock_skew: longest(tolerated),
-            stamp_lead: longest(outvoted),
+            clock_skew: Duration::from_millis(uncorrected.max().unwrap_or(0)),
             is_standalone: setup.servers == 1,
             has_go_peer: setup.has_go_peer,
             syncs_late: setup.sync_interval,
