@@ -37,14 +37,14 @@ impl KeptRecords {
         each_record(content, block.file().hash(), |raw, bytes| {
             work_counter::count(1);
             had_last |= raw.seq == last.seq;
-            // Tombstones and skips are re-encoded, because a record that has overwritten a message
-            // is as long as that message.
             // A Go server does not take the last sequence from a tombstone, and would reuse it.
             let is_dead_end = raw.seq == last.seq && raw.seq > previous && !block.is_live(raw.seq);
             let kind = match raw.kind {
                 RecordKind::Message if is_dead_end => RecordKind::Erased,
                 kind => kind,
             };
+            // Tombstones and skips are re-encoded, because a record that has overwritten a message
+            // is as long as that message.
             match kind {
                 RecordKind::Message => {
                     let is_repeated = raw.seq <= previous;
